@@ -14,5 +14,5 @@ breaking:
     - FILE
     - ENUM_VALUE_NO_DELETE_UNLESS_NUMBER_RESERVED
     - FIELD_NO_DELETE_UNLESS_NUMBER_RESERVED
-  ignore_only: # the last release reads none of the reserved numbers
-    FIELD_NO_DELETE: [kvorum/v1/host.proto, kvorum/v1/replication.proto]
+  ignore_only: # the last release needs none of the reserved numbers
+    FIELD_NO_DELETE: [kvorum/v1/host.proto, kvorum/v1/replication.proto, kvorum/v1/shard.proto]

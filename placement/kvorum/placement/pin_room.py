@@ -10,7 +10,7 @@ from kvorum.placement.slots import SlotMap
 from kvorum.placement.topology import Member
 
 PINNED_MAX: Final = "pinned_max"
-"""The name of the limit on all pins of a member. The other limits are quotas."""
+"""How members name the limit on all their pins, which follows their disks. Others are quotas."""
 
 
 class PinUsage(NamedTuple):

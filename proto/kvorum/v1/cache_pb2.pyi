@@ -1086,7 +1086,7 @@ class PinResponse(_message.Message):
 
     @_builtins.property
     def single_copy(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """From a host node: positions of the pinned blocks that the members have not taken yet."""
+        """Not set: a pin is on a member's disk when the node responds."""
 
     def __init__(
         self,
@@ -1191,7 +1191,7 @@ class StatRequest(_message.Message):
     consistency: _common_pb2.ReadConsistency.ValueType
     """The read consistency; strong tier only."""
     before_pin: _builtins.bool
-    """Whether a host node sets `pin_bytes` and `pin_room_bytes`, for a pin of several requests."""
+    """Ignored."""
     @_builtins.property
     def context(self) -> _common_pb2.RequestContext:
         """Caller metadata."""
@@ -1232,9 +1232,9 @@ class StatResponse(_message.Message):
     PIN_BYTES_FIELD_NUMBER: _builtins.int
     PIN_ROOM_BYTES_FIELD_NUMBER: _builtins.int
     pin_bytes: _builtins.int
-    """With `before_pin`: bytes of `pinned_max` that a pin of the blocks would add on the host node."""
+    """Not set."""
     pin_room_bytes: _builtins.int
-    """With `before_pin`: the most bytes that the host node can still pin."""
+    """Not set."""
     @_builtins.property
     def answerer(self) -> _common_pb2.Answerer:
         """The responding node."""
@@ -1299,7 +1299,7 @@ class BlockStat(_message.Message):
     version: _builtins.int
     """Version on the strong tier; 0 on the eventual one."""
     single_copy: _builtins.bool
-    """From a host node: whether it is pinned on a host, but not on all its members that respond."""
+    """From a host node: whether 0.8.0 pinned it on this host, and the members have not taken it yet."""
     pin_s: _builtins.float
     """Seconds until its own pin ends; infinite without a TTL, and 0 without such a pin."""
     @_builtins.property

@@ -1522,7 +1522,7 @@ Global___DescribeResponse: _TypeAlias = DescribeResponse  # noqa: Y015
 
 @_typing.final
 class HoldPinsRequest(_message.Message):
-    """A host's pins for a member, which may forward them to another host."""
+    """A host's pins for a member. The host repeats it until they are saved."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1542,7 +1542,7 @@ class HoldPinsRequest(_message.Message):
 
     @_builtins.property
     def host(self) -> Global___Host:
-        """The node that has the blocks: the caller, or the host whose pins a member forwards."""
+        """The node that has the blocks: the caller."""
 
     @_builtins.property
     def blocks(self) -> _edge_pb2.EdgeBlocks:
@@ -1603,7 +1603,7 @@ class HoldPinsResponse(_message.Message):
     ENDED_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def refused(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """Positions of the pins that are neither on a member's disk nor on another host."""
+        """Positions of the pins that are neither saved nor ended yet."""
 
     @_builtins.property
     def saved(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:

@@ -411,7 +411,8 @@ class HostServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def HoldPins(self, request, context):
-        """Pins blocks, and copies the absent ones from the caller. It needs the host or the peer token.
+        """Has a member copy, pin and write blocks, or fails if they do not all fit. It needs the host or
+        the peer token.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

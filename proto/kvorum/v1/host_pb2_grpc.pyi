@@ -141,7 +141,9 @@ class HostServiceStub:
     Describe: _grpc.UnaryUnaryMultiCallable[_host_pb2.DescribeRequest, _host_pb2.DescribeResponse]
     """Describes and leases this host's own blocks. It needs the host or the peer token."""
     HoldPins: _grpc.UnaryUnaryMultiCallable[_host_pb2.HoldPinsRequest, _host_pb2.HoldPinsResponse]
-    """Pins blocks, and copies the absent ones from the caller. It needs the host or the peer token."""
+    """Has a member copy, pin and write blocks, or fails if they do not all fit. It needs the host or
+    the peer token.
+    """
 
 @_typing.type_check_only
 class HostServiceAsyncStub(HostServiceStub):
@@ -153,7 +155,9 @@ class HostServiceAsyncStub(HostServiceStub):
     Describe: _aio.UnaryUnaryMultiCallable[_host_pb2.DescribeRequest, _host_pb2.DescribeResponse]  # type: ignore[assignment]
     """Describes and leases this host's own blocks. It needs the host or the peer token."""
     HoldPins: _aio.UnaryUnaryMultiCallable[_host_pb2.HoldPinsRequest, _host_pb2.HoldPinsResponse]  # type: ignore[assignment]
-    """Pins blocks, and copies the absent ones from the caller. It needs the host or the peer token."""
+    """Has a member copy, pin and write blocks, or fails if they do not all fit. It needs the host or
+    the peer token.
+    """
 
 class HostServiceServicer(metaclass=_abc_1.ABCMeta):
     """Served by host nodes. Members serve `HoldPins`."""
@@ -180,6 +184,8 @@ class HostServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _host_pb2.HoldPinsRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_host_pb2.HoldPinsResponse, _abc.Awaitable[_host_pb2.HoldPinsResponse]]:
-        """Pins blocks, and copies the absent ones from the caller. It needs the host or the peer token."""
+        """Has a member copy, pin and write blocks, or fails if they do not all fit. It needs the host or
+        the peer token.
+        """
 
 def add_HostServiceServicer_to_server(servicer: HostServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

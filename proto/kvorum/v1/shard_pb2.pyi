@@ -690,9 +690,6 @@ class GetPinUsageRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     CONTEXT_FIELD_NUMBER: _builtins.int
-    WITH_DRIVES_FIELD_NUMBER: _builtins.int
-    with_drives: _builtins.bool
-    """Also count pinned blocks that are only on a drive: a copy of them arrives in the arena."""
     @_builtins.property
     def context(self) -> _common_pb2.RequestContext:
         """Caller metadata."""
@@ -701,11 +698,10 @@ class GetPinUsageRequest(_message.Message):
         self,
         *,
         context: _common_pb2.RequestContext | None = ...,
-        with_drives: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["context", b"context"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["context", b"context", "with_drives", b"with_drives"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["context", b"context"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

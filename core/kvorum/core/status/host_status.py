@@ -15,8 +15,6 @@ TOKEN_REFUSED: Final = "the members refuse the host's token"  # noqa: S105  # a 
 LEAVING: Final = "the host is leaving"
 """The problem of a host that takes no stores, but still sends its blocks to other nodes."""
 SIZES: Final = ("arena_bytes", "used_bytes", "pinned_bytes", "blocks")
-PIN_ROOM: Final = "pin_room_bytes"
-"""The counter of what a host can still pin."""
 COUNTS: Final = (
     *("local_hit_blocks", "remote_hit_blocks", "missed_blocks"),
     *("received_bytes", "sent_bytes", "restored_bytes", "cross_zone_bytes"),

@@ -111,7 +111,9 @@ class ArenaReplacement:
             await asyncio.sleep(_POLL_S)
         available = _available_bytes()
         room_bytes = int(min(available * _SPARE_SHARE, self._arena.capacity))
-        if (pinned_bytes := engine.totals().pinned_bytes) > room_bytes:
+        # What exceeds the pins' share is on a disk, or soon will be.
+        pinned_bytes = min(engine.totals().pinned_bytes, engine.settings.pinned_bytes_max)
+        if pinned_bytes > room_bytes:
             raise MemoryError(f"{pinned_bytes} bytes are pinned, but only {room_bytes} are spare")
         self._driver.apply(LimitWriters(frozenset()))
         await self._drain(room_bytes)

@@ -58,12 +58,11 @@ from kvorum.node.engine.events.cluster import (
     DropSuspects,
     FindSavedPins,
     GetDigest,
-    GetPinCost,
-    GetPinRoom,
     Invalidate,
     ListVersions,
     NamespaceDigest,
     NamespaceVersion,
+    SetPinDisk,
 )
 from kvorum.node.engine.events.load import SetEviction, SetSampledSlots
 from kvorum.node.engine.events.tiers import Purpose
@@ -252,6 +251,7 @@ class DataProcess:
             DriveList(Path(self._settings.state_dir)).clear()
         if self._pin_log is not None:
             await self._pin_log.start()
+        self._update_pin_room()
         self._deletes.open(self._driver.clock.now_ms())
         self._changes.start()
         self._warm_tier.start()
@@ -302,7 +302,6 @@ class DataProcess:
             WritePayloads: self._write_payloads,
             Delete: self._delete,
             Pin: self._pin,
-            GetPinRoom: self._pin_room,
             FindSavedPins: self._find_saved_pins,
             OpenSession: lambda request: sessions.open(
                 request.digest, request.tenant, request.expires_ms, request.zone
@@ -536,8 +535,7 @@ class DataProcess:
         directories, bytes_max = settings.cold_dirs, settings.cold_bytes_max
         if settings.copies_only_pins:
             directories = (str(state_dir / pin_directory.NAME),)
-            pinned_bytes_max = self._driver.engine.settings.pinned_bytes_max
-            bytes_max = pin_directory.size_bytes(state_dir, pinned_bytes_max)
+            bytes_max = pin_directory.size_bytes(state_dir)
         return build_tiers(
             self._driver,
             TierHooks(recoding=self._warm_tier.lossless, on_restored=self._restore_pins),
@@ -580,13 +578,9 @@ class DataProcess:
     def _pin(self, request: Pin) -> object:
         """Pin or unpin immediately; with a cold tier or hosts, reply once that is durable."""
         writer = self._pin_writer if request.pinned else None
-        if writer is not None and self._driver.engine.namespace(request.namespace) is not None:
-            needed_bytes, _ = self._driver.apply(GetPinCost(request.namespace, request.keys))
-            if needed_bytes > writer.pin_room_bytes:
-                return writer.pin_error()
         reply = self._driver.apply(request)
         if isinstance(reply, KvorumError):
-            return reply
+            return reply if writer is None or writer.has_working_drive else writer.pin_error()
         syncs = [self._migration_feed.sync()] if self._migration_feed.record_unpin(request) else []
         if self._pin_log is not None:
             syncs.append(self._pin_log.sync(SYNC_TIMEOUT_S))
@@ -596,19 +590,20 @@ class DataProcess:
 
     @property
     def _pin_writer(self) -> Demoter | None:
-        """What a member's pins wait for. A host's wait for the members instead."""
+        """What a member's pins wait for. A host passes its clients' pins to the members."""
         return None if self._tiers is None or self._settings.is_host else self._tiers.demoter
 
-    def _pin_room(self, request: GetPinRoom) -> int:
-        room_bytes, writer = self._driver.apply(request), self._pin_writer
-        return room_bytes if writer is None else min(room_bytes, writer.pin_room_bytes)
+    def _update_pin_room(self) -> None:
+        """The room changes with the disk's free space, and when a drive fails or returns."""
+        if (writer := self._pin_writer) is not None:
+            self._driver.apply(SetPinDisk(writer.pin_capacity_bytes))
 
     async def _find_saved_pins(self, request: FindSavedPins) -> list[int]:
         """The engine knows only the blocks' copies. The pin log must be synced too."""
         if self._tiers is None or self._pin_log is None:
             return []
         keys = [mark.key for mark in request.marks]
-        with contextlib.suppress(KvorumError):  # the reply has those that were written
+        with contextlib.suppress(DeadlineError):  # the reply has those that were written
             await self._tiers.demoter.write_pins(request.namespace, keys, request.wait_s)
         if saved := self._driver.apply(request):
             await self._pin_log.sync(SYNC_TIMEOUT_S)
@@ -683,6 +678,7 @@ class DataProcess:
     async def _tick(self) -> None:
         while True:
             self._driver.clock.tick()
+            self._update_pin_room()
             self._driver.apply(Tick())
             if self._driver.engine.is_switching:
                 await asyncio.sleep(_SWITCH_TICK_S)

@@ -69,7 +69,6 @@ from kvorum.node.engine.events.cluster import (
     FindSavedPins,
     GetDigest,
     GetHeldSlots,
-    GetPinCost,
     GetPinRoom,
     GetReadLoad,
     GetSketch,
@@ -88,6 +87,8 @@ from kvorum.node.engine.events.cluster import (
     SetHotSlots,
     SetLastUse,
     SetMirroredSlots,
+    SetPinDisk,
+    StampPins,
 )
 from kvorum.node.engine.events.load import (
     AddTally,
@@ -137,7 +138,6 @@ from kvorum.node.engine.handlers.tuning import EvictionSwitcher, WarmingHandler
 from kvorum.node.engine.handlers.writes import WriteHandler
 from kvorum.node.engine.index import tombstones
 from kvorum.node.engine.index.namespaces import Namespace
-from kvorum.node.engine.index.parts import DISK_PAGE_BYTES
 from kvorum.node.engine.index.pins import RestorePins, TakePinChanges
 from kvorum.node.engine.index.table import NO_ROW, RECODED
 from kvorum.node.engine.memory.allocator import ArenaCopy, GenerationTable
@@ -219,12 +219,6 @@ class Engine:
         if self.settings.copies_only_pins:
             return max(state.retention.pinned_blocks - len(state.store.copies), 0)
         return state.store.blocks - len(state.store.copies)
-
-    @property
-    def pinned_disk_bytes(self) -> int:
-        """About what the copies of the pinned blocks take, with a page for each one's header."""
-        retention = self._state.retention
-        return retention.pinned_bytes + retention.pinned_blocks * DISK_PAGE_BYTES
 
     def has_unwritten_pin(self, name: NamespaceId, keys: Iterable[bytes]) -> bool:
         """Return whether one of the blocks is pinned, and it or an ancestor has no cold copy."""
@@ -415,6 +409,7 @@ class Engine:
             used_bytes=state.parts.allocator.used_bytes,
             largest_free_bytes=state.parts.allocator.largest_free_bytes,
             pinned_bytes=state.retention.pinned_bytes,
+            pinned_blocks=state.retention.pinned_blocks,
             staged_bytes=state.reservations.staged_bytes,
             draining_bytes=store.draining_bytes,
             index_bytes=state.reservations.index_bytes_total,
@@ -473,7 +468,8 @@ class Engine:
             DescribeReplicas: self._replicas.describe,
             DropOverwritten: self._replicas.drop_overwritten,
             Pin: admin.pin,
-            GetPinCost: admin.pin_cost,
+            StampPins: admin.stamp_pins,
+            SetPinDisk: pins.set_disk,
             GetPinnedBytes: pins.bytes_by_slot,
             ListPins: pins.page,
             ListChangedPins: pins.changed,

@@ -43,7 +43,7 @@ class EngineSettings:
         eviction: name of the eviction policy; one of `EVICTIONS`.
         staged_bytes_max: memory for writes that are not visible yet; 0 for half of the arena.
         staged_ttl_ms: how long a committed part waits for the other parts of its block.
-        pinned_bytes_max: memory that pins may hold; 0 for half of the arena.
+        pinned_bytes_max: memory that pins may hold; 0 for half of the arena. See `Retention`.
         copies_only_pins: whether the cold tier is only there to keep the pinned blocks.
         unpins_max: unpins kept in memory; beyond it, peers' older pins in the affected slots are
             ignored.

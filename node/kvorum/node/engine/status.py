@@ -166,6 +166,7 @@ class EngineStatus:
         used_bytes: allocated arena bytes, rounded up to the granule.
         largest_free_bytes: size of the largest free extent.
         pinned_bytes: arena bytes of pinned blocks and their ancestors.
+        pinned_blocks: the number of those, with the ones that are only on disk.
         staged_bytes: arena bytes of writes that are not visible yet.
         draining_bytes: arena bytes of dropped or replaced payloads that are still being read.
         index_bytes: estimated memory of block metadata.
@@ -187,6 +188,7 @@ class EngineStatus:
     used_bytes: int
     largest_free_bytes: int
     pinned_bytes: int
+    pinned_blocks: int
     staged_bytes: int
     draining_bytes: int
     index_bytes: int

@@ -1,4 +1,4 @@
-"""A leaving host: it takes no stores, saves its blocks and pins, and still serves pulls."""
+"""A leaving host: it takes no stores, saves its blocks, and still serves pulls."""
 
 from __future__ import annotations
 
@@ -12,7 +12,6 @@ from typing import Final, NoReturn, TypeVar
 from kvorum.core.errors import KvorumError
 from kvorum.node.control.rpc.interceptor import Context
 from kvorum.node.host.changes import ChangeFollower
-from kvorum.node.host.pins import PinHandoff
 from kvorum.node.ipc.messages import FlushCold, SetDraining
 from kvorum.node.nonvoting.follower import NonVotingContext
 from kvorum.v1 import host_pb2
@@ -32,13 +31,10 @@ _ResponseT = TypeVar("_ResponseT")
 class HostDrain:
     """Drains a host from `begin` until it stops. `changes` keeps renewing the lease meanwhile."""
 
-    def __init__(
-        self, node: NonVotingContext, changes: ChangeFollower, pins: PinHandoff, drain_s: float
-    ) -> None:
+    def __init__(self, node: NonVotingContext, changes: ChangeFollower, drain_s: float) -> None:
         self._lifecycle = node.lifecycle
         self._driver = node.driver
         self._changes = changes
-        self._pins = pins
         self._drain_s = drain_s
         self._begun = asyncio.Event()
         self._requested_s = 0.0
@@ -66,7 +62,7 @@ class HostDrain:
         """Return the part of a leaving host's report that describes the drain."""
         return host_pb2.DrainProgress(
             is_done=bool(self._end_reason()),
-            unwritten_blocks=self._unwritten_blocks + self._pins.single_pins,
+            unwritten_blocks=self._unwritten_blocks,
             drain_ms=round(self._drain_s * 1000),
         )
 
@@ -77,8 +73,6 @@ class HostDrain:
         while not (reason := self._end_reason()) and time.monotonic() < ends_s:  # noqa: ASYNC110  # it depends on the time
             await asyncio.sleep(_CHECK_S)
         _LOG.info("host drained: %s", reason or "drain_s has passed")
-        if count := self._pins.single_pins:
-            _LOG.warning("stopping with pins that no other node has taken: blocks=%d", count)
 
     def _end_reason(self) -> str:
         if not self._is_flushed:
@@ -109,16 +103,11 @@ class HostDrain:
         try:
             await self._driver.apply(SetDraining(draining=True))
             flush = self._driver.apply(FlushCold(_FLUSH_S_MAX))
-            await asyncio.gather(flush, self._offer_pins())
+            await asyncio.gather(flush, self._changes.send_report())
         except KvorumError as error:
             _LOG.warning("failed to write the remaining blocks to disk: %s", error)
         await self._count_blocks()
         self._is_flushed = True
-
-    async def _offer_pins(self) -> None:
-        # Members that know of the drain forward the pins for which they have no room.
-        await self._changes.send_report()
-        await self._pins.flush()
 
     async def _count_blocks(self) -> None:
         with contextlib.suppress(KvorumError):  # the node stops if its data process has failed

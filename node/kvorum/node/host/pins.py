@@ -1,13 +1,7 @@
-"""Offers a host's pins to the members, and keeps them until the members have them on disk.
+"""Passes pins to the members. A host keeps none, because it may be gone at any time.
 
-Each of its pins is in one of four states:
-
-    single: no other node has it, because the members are down or full, or still copy it.
-    shared: the members are full, and have given it to a second host.
-    held: one replica has it on disk. The host may release it to make room for a new pin.
-    saved: all its replicas have it on disk. The host releases it at once.
-
-Unpins do not travel here, but in the members' logs.
+Hosts of release 0.8.0 did keep the pins that no member had room for, on their drives. Such pins are
+restored at a start, and offered until a member has them.
 """
 
 from __future__ import annotations
@@ -16,55 +10,45 @@ import asyncio
 import logging
 import math
 import time
-from collections import defaultdict
 from collections.abc import Collection, Sequence
-from dataclasses import dataclass, field
 from typing import Final, NoReturn
 
-from kvorum.core.errors import KvorumError
+from kvorum.core.errors import (
+    DeadlineError,
+    KvorumError,
+    NamespaceNotFoundError,
+    NotOwnerError,
+    OverloadedError,
+    UnavailableError,
+)
 from kvorum.node.control.cluster.channels import PeerChannels, request_context
-from kvorum.node.control.holders.pins import OFFER_S_MAX, PinChanges, offer_pins, pins_request
+from kvorum.node.control.copies.fills import FILL_S_MAX
+from kvorum.node.control.holders.pins import Offered, offer_pins, pins_request
 from kvorum.node.engine.events.base import NamespaceId, NamespaceRecord, host_leases_ms
-from kvorum.node.engine.events.cluster import GetPinRoom, ListPins, MergePins, PinMark, ReleasePins
+from kvorum.node.engine.events.blocks import Touch
+from kvorum.node.engine.events.cluster import ListPins, MergePins, PinMark, ReleasePins
 from kvorum.node.host.member_blocks import MemberBlocks
 from kvorum.node.nonvoting.follower import ControlFollower, NonVotingContext
-from kvorum.node.runtime.process import wait_for_event
 from kvorum.placement.hosts.changes import Follower
-from kvorum.placement.topology import Member
 from kvorum.system import periodic
 from kvorum.v1 import host_pb2
 
 _LOG: Final = logging.getLogger(__name__)
 
-_PAUSE_S_MIN: Final = 2.0
-_PAUSE_FACTOR: Final = 10
-"""Repeated offers take at most a tenth of the time, as far as `OFFER_S_MAX` allows."""
-
-
-@dataclass(slots=True)
-class _Pins:
-    """A namespace's pins as of their last offer, and when they are offered again."""
-
-    single: set[bytes] = field(default_factory=set)
-    shared: set[bytes] = field(default_factory=set)
-    held: dict[bytes, PinMark] = field(default_factory=dict)
-    repeat_s: float = math.inf
-    pause_s: float = _PAUSE_S_MIN
-
-    def discard(self, key: bytes) -> None:
-        self.single.discard(key)
-        self.shared.discard(key)
-        self.held.pop(key, None)
-
-    def repeat_within(self, delay_s: float) -> None:
-        self.pause_s = _PAUSE_S_MIN
-        self.repeat_s = min(self.repeat_s, time.monotonic() + delay_s)
+_FIELD: Final = "pin"
+_RETRY_S: Final = 0.1
+_LEASE_S: Final = 1.0
+"""Short, because the last lease of a pin's blocks outlasts the call."""
+_RESTORED_S: Final = 5.0
+_TRANSIENT: Final = (DeadlineError, NamespaceNotFoundError, NotOwnerError)
+"""The member is slow, or it or this host has not seen a change of the cluster yet."""
 
 
 class PinHandoff:
-    """Offers new pins at once, and all pins again at growing intervals or when a member returns.
+    """Offers pins to their replicas.
 
-    Each namespace has its own intervals, and new pins go ahead of the other namespaces' repeats.
+    Attributes:
+        restored_blocks: the blocks that are still pinned here.
     """
 
     def __init__(  # its collaborators
@@ -83,198 +67,120 @@ class PinHandoff:
         self._channels = channels
         self._members = members
         self._changes = changes
-        self._pin_changes = PinChanges(node.driver)
-        self._pins: dict[NamespaceId, _Pins] = {}  # only of namespaces that have some
-        self._incarnations: dict[str, int] = {}
-        self._other_hosts: dict[str, int] = {}  # as each member counts them
-        self._restarted_s = 0.0  # when it last found that a member has restarted
-        self._is_due = asyncio.Event()
-        self._next_pass = asyncio.Event()
-        self._flushed: asyncio.Event | None = None  # while a flush waits for its pass to begin
+        self.restored_blocks = 0
 
-    @property
-    def single_pins(self) -> int:
-        """The pinned blocks that no other node has."""
-        return sum(len(pins.single) for pins in self._pins.values())
-
-    @property
-    def held_bytes(self) -> int:
-        """The size of the pins that `make_room` may release."""
-        return sum(pin.size_bytes for pins in self._pins.values() for pin in pins.held.values())
-
-    def is_unwritten(self, name: NamespaceId, key: bytes) -> bool:
-        """Return whether this host has offered a pin, and no member has it on disk."""
-        pins = self._pins.get(name)
-        return pins is not None and (key in pins.single or key in pins.shared)
-
-    def is_new_unwritten(self, name: NamespaceId, key: bytes, offered: asyncio.Event) -> bool:
-        """Return whether the members' disks may lack a new pin. `offered` is from `send_new`."""
-        if offered.is_set():
-            return self.is_unwritten(name, key)
-        return key not in self._pins.get(name, _Pins()).held
-
-    def send_new(self) -> asyncio.Event:
-        """Return an event that is set once the pins made so far have been offered."""
-        self._is_due.set()
-        return self._next_pass
-
-    async def flush(self) -> None:
-        """Offer all pins before a stop."""
-        flushed = self._flushed = self._flushed or asyncio.Event()
-        self._is_due.set()
-        await flushed.wait()
-
-    def on_response(self, member: Member, response: host_pb2.SyncResponse) -> None:
-        """Have pins offered again if a member has restarted, or hosts have come or gone."""
-        if self._other_hosts.get(member.name) != response.other_hosts:
-            self._other_hosts[member.name] = response.other_hosts
-            for pins in self._pins.values():
-                if pins.single or pins.shared:
-                    pins.repeat_within(_PAUSE_S_MIN)
-        if self._incarnations.get(member.name) != response.answerer.incarnation:
-            self._incarnations[member.name] = response.answerer.incarnation
-            self._restarted_s = time.monotonic()
-            for pins in self._pins.values():
-                pins.repeat_within(_PAUSE_S_MIN)
-
-    async def make_room(self, name: NamespaceId, keys: Collection[bytes], size_bytes: int) -> bool:
-        """Release held pins for a new pin of `keys`; return False if that cannot help.
-
-        The latest go first, so that a series of pins does not displace all the earlier ones.
-        """
-        lacking_bytes = max(size_bytes - await self._driver.apply(GetPinRoom(name)), 1)
-        needed = {(name, key) for key in keys}
-        held = [
-            (space, pin)
-            for space, pins in self._pins.items()
-            for pin in pins.held.values()
-            if pin.size_bytes and (space, pin.key) not in needed
-        ]
-        held.sort(key=lambda item: item[1].clock)
-        released = defaultdict[NamespaceId, list[PinMark]](list)
-        while held and lacking_bytes > 0:
-            space, pin = held.pop()
-            released[space].append(pin)
-            lacking_bytes -= pin.size_bytes
-        if lacking_bytes > 0:
-            return False
-        for space, marks in released.items():
-            for mark in marks:
-                del self._pins[space].held[mark.key]
-        await self._driver.apply_all([ReleasePins(x, (*marks,)) for x, marks in released.items()])
-        return True
-
-    async def run(self) -> NoReturn:
-        """Offer pins until cancelled, also those that a start has restored."""
-        while True:
-            if self._flushed is None:
-                # A tick could come just before a repeat is due, and double its interval.
-                wait = wait_for_event if self._pins else periodic.wait
-                await wait(self._is_due, _PAUSE_S_MIN)
-            flushed, self._flushed = self._flushed, None
-            on_hosts = host_leases_ms(self._driver.records())
-            self._pins = {name: pins for name, pins in self._pins.items() if name in on_hosts}
-            if flushed is not None:
-                for pins in self._pins.values():
-                    pins.repeat_within(0.0)
-            before = self.single_pins
-            await self._offer_new()
-            await self._repeat_due()
-            if flushed is not None:
-                flushed.set()
-            if not before and self.single_pins:
-                message = "pins have one copy, as other nodes are unreachable or full: blocks=%d"
-                _LOG.warning(message, self.single_pins)
-
-    async def _offer_new(self) -> None:
-        self._is_due.clear()
-        done, self._next_pass = self._next_pass, asyncio.Event()
-        await self._pin_changes.collect()
-        unlisted, has_unpins = self._pin_changes.unlisted, False
-        for name, after in list(unlisted.items()):
-            try:
-                has_unpins |= await self._offer_namespace(name, after)
-            except KvorumError as error:
-                _LOG.debug("cannot list the pins of %s/%s: %s", *name, error)
-            else:
-                del unlisted[name]
-            if name in self._pins:  # members save a new pin soon
-                self._pins[name].repeat_within(_PAUSE_S_MIN)
-        if has_unpins:  # they make room
-            for pins in self._pins.values():
-                if pins.single or pins.shared:
-                    pins.repeat_within(_PAUSE_S_MIN)
-        done.set()
-
-    async def _repeat_due(self) -> None:
-        started_s, resting = time.monotonic(), []
-        for name, pins in [item for item in self._pins.items() if item[1].repeat_s <= started_s]:
-            if self._is_due.is_set():
-                await self._offer_new()
-            # A member with a new disk knows no unpins or deletes, and would accept their pins.
-            if self._changes.confirmed_s < self._restarted_s:
-                break
-            pins.repeat_s = started_s + pins.pause_s
-            pins.pause_s = min(2 * pins.pause_s, OFFER_S_MAX)
-            before = len(pins.single)
-            try:
-                await self._offer_namespace(name, 0)
-            except KvorumError as error:
-                _LOG.debug("cannot list the pins of %s/%s: %s", *name, error)
-            if len(pins.single) < before:  # a long copy takes several offers
-                pins.repeat_within(_PAUSE_S_MIN)
-            else:
-                resting.append(pins)
-        ended_s = time.monotonic()
-        rest_s = min(_PAUSE_FACTOR * (ended_s - started_s), OFFER_S_MAX)
-        for pins in resting:
-            pins.repeat_s = max(pins.repeat_s, ended_s + rest_s)
-
-    async def _offer_namespace(self, name: NamespaceId, after: int) -> bool:
-        """Offer the pins after a serial, or all for 0; return whether any unpin was among them."""
-        record = self._driver.namespace(name)
-        pins = self._pins.setdefault(name, _Pins())
-        unlisted = set() if after else pins.single | pins.shared | pins.held.keys()
-        has_unpins, more = False, True
-        while more:
-            marks, after, more = await self._driver.apply(ListPins(name, None, after))
-            unlisted.difference_update(mark.key for mark in marks)
-            has_unpins |= not all(mark.pinned for mark in marks)
-            await self._offer_page(record, pins, marks)
-        for key in unlisted:  # its block was dropped
-            pins.discard(key)
-        if not (pins.single or pins.shared or pins.held):
-            del self._pins[name]
-        return has_unpins
-
-    async def _offer_page(
-        self, record: NamespaceRecord, pins: _Pins, marks: Sequence[PinMark]
+    async def write(
+        self, record: NamespaceRecord, marks: Sequence[PinMark], deadline_s: float
     ) -> None:
-        for mark in marks:
-            if not mark.pinned:
-                pins.discard(mark.key)
-        if not (marks := [mark for mark in marks if mark.pinned]):
-            return
+        """Return once each of up to `PINS_MAX` pins is on a member's disk, with its block.
+
+        The other replicas are awaited for as long as they make progress.
+
+        Raises:
+            OverloadedError: no replica has room.
+            UnavailableError: none works, or a block was evicted or deleted meanwhile.
+            DeadlineError: the monotonic time `deadline_s` has passed.
+        """
+        keys = tuple(mark.key for mark in marks)
+        leasing = asyncio.create_task(self._keep_leased(record, keys))
+        try:
+            await self._write(record, marks, deadline_s, leasing)
+        finally:
+            leasing.cancel()
+
+    async def _write(
+        self,
+        record: NamespaceRecord,
+        marks: Sequence[PinMark],
+        deadline_s: float,
+        leasing: asyncio.Task[None],
+    ) -> None:
+        unwritten, copies = {mark.key for mark in marks}, 0
+        while (left_s := deadline_s - time.monotonic()) > 0:
+            offered = await self._offer(record, marks, min(left_s, FILL_S_MAX))
+            # A pin whose TTL has passed ends with its own timestamp. A later one is an unpin's,
+            # which came before this pin or at the same time: a host's clock lags the members'.
+            outranked = {x.key for x in marks if offered.ended.get(x.key, 0) > x.clock}
+            marks = [
+                x._replace(clock=offered.ended[x.key] + 1) if x.key in outranked else x
+                for x in marks
+            ]
+            unwritten = unwritten.difference(offered.written, offered.ended) | outranked
+            has_progressed, copies = offered.copies > copies, offered.copies
+            if not unwritten and not (offered.pending and has_progressed):
+                return
+            _raise_if_refused(unwritten - outranked, offered)
+            if not has_progressed:
+                if leasing.done():
+                    raise UnavailableError("a block was lost before it was pinned", field=_FIELD)
+                await asyncio.sleep(_RETRY_S)
+        if unwritten:
+            raise DeadlineError(
+                f"timed out: the members have not written {len(unwritten)} pinned blocks",
+                field=_FIELD,
+                hint="check the members' disks, or allow the call more time",
+            )
+
+    async def _keep_leased(self, record: NamespaceRecord, keys: tuple[bytes, ...]) -> None:
+        """Keep blocks from eviction while the members copy them; return once one is absent."""
+        touch = Touch(record.id, record.fingerprint.digest(), keys, round(1000 * _LEASE_S))
+        while True:
+            # Most pins end before this, and their blocks are too recently used to be evicted.
+            await asyncio.sleep(_LEASE_S / 4)
+            try:
+                misses, _ = await self._driver.apply(touch)
+            except KvorumError:  # the namespace was deleted, or the host no longer serves it
+                return
+            if any(miss is not None for miss in misses):
+                return
+
+    async def _offer(
+        self, record: NamespaceRecord, marks: Sequence[PinMark], timeout_s: float
+    ) -> Offered:
         lag_s = time.monotonic() - self._changes.confirmed_s
         lag_ms = max(math.ceil(1000 * lag_s), 0) if math.isfinite(lag_s) else None
         request = await pins_request(self._driver, self._own, record, marks, lag_ms)
         request.context.CopyFrom(self._context)
-        taken, written, saved, ended = await offer_pins(
-            request, record, self._control.map, self._channels, self._members.is_reachable
+        is_reachable = self._members.is_reachable
+        return await offer_pins(
+            request, record, self._control.map, self._channels, is_reachable, timeout_s
         )
-        for mark in marks:
-            pins.discard(mark.key)
-            if mark.key in saved or mark.key in ended:
+
+    async def offer_restored(self) -> NoReturn:
+        """Offer the pins that a start has restored, until cancelled."""
+        while True:
+            await periodic.tick(_RESTORED_S)
+            try:
+                self.restored_blocks = (await self._driver.totals()).pinned_blocks
+                for name in host_leases_ms(self._driver.records()) if self.restored_blocks else ():
+                    await self._offer_namespace(name)
+            except KvorumError as error:
+                _LOG.debug("cannot list the restored pins: %s", error)
+
+    async def _offer_namespace(self, name: NamespaceId) -> None:
+        record, after, more = self._driver.namespace(name), 0, True
+        while more:
+            page, after, more = await self._driver.apply(ListPins(name, None, after))
+            if not (marks := [mark for mark in page if mark.pinned]):
                 continue
-            if mark.key in written:
-                pins.held[mark.key] = mark
-            elif mark.key in taken:
-                pins.shared.add(mark.key)
-            else:
-                pins.single.add(mark.key)
-        if saved:
-            released = tuple(mark for mark in marks if mark.key in saved)
-            await self._driver.apply(ReleasePins(record.id, released))
-        if ended:  # the logs lack an expiry, such as that of a renewal through another host
-            unpins = [x._replace(clock=ended[x.key], pinned=False) for x in marks if x.key in ended]
-            await self._driver.apply(MergePins(record.id, record.created, tuple(unpins)))
+            offered = await self._offer(record, marks, FILL_S_MAX)
+            saved, ended = offered.written - offered.pending, offered.ended
+            await self._driver.apply(ReleasePins(name, tuple(x for x in marks if x.key in saved)))
+            if ended:  # the logs lack an expiry, such as that of a renewal through another host
+                unpins = [
+                    x._replace(clock=ended[x.key], pinned=False) for x in marks if x.key in ended
+                ]
+                await self._driver.apply(MergePins(name, record.created, tuple(unpins)))
+
+
+def _raise_if_refused(unwritten: Collection[bytes], offered: Offered) -> None:
+    """Raise if every replica of a pin has failed in a way that another offer would not change."""
+    for key in unwritten:
+        errors = offered.errors[key]
+        if key in offered.pending or any(isinstance(error, _TRANSIENT) for error in errors):
+            continue
+        for error in errors:
+            if isinstance(error, OverloadedError):
+                raise error
+        # Passed on as it is, a member's error would look like a failure of this host.
+        raise UnavailableError(f"no member can write the pin: {errors[0]}", field=_FIELD)

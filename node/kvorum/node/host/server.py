@@ -83,17 +83,17 @@ class HostNode(NonVotingNode):
         self._read_ahead = ReadAhead(self._driver, self._remote.copy, self._config.capacity_bytes)
         self._pins = PinHandoff(host, node, control, channels, members, self._changes.state)
         self._fills = FillSource(node, self._remote.may_send)
-        self._drain = HostDrain(node, self._changes, self._pins, self._config.drain_s)
+        self._drain = HostDrain(node, self._changes, self._config.drain_s)
         self._workers += [self._drain.run, self._drain_and_stop]
-        self._status = HostStatus(
-            sources, host, self._changes, self._counters, self._config.pinned_bytes_max
-        )
+        self._status = HostStatus(sources, host, self._changes, self._counters)
         self._map_changed = asyncio.Event()
         tuning = HostTuning(self._driver, self._status.load)
         control.view.watch_policy(TUNING_POLICY, tuning.on_policy)
         self._workers.append(tuning.run)
         control.on_map = self._on_map
-        self._workers += [self._publisher.collect, self._outbox.run, peers.run, self._pins.run]
+        self._workers += [self._publisher.collect, self._outbox.run, peers.run]
+        if self._config.cold_dir:
+            self._workers.append(self._pins.offer_restored)
         return self._status, self._services()
 
     def _services(self) -> Services:
@@ -121,7 +121,6 @@ class HostNode(NonVotingNode):
             "HostService": {
                 "LookupRemote": unary(blocks.LookupRemote, host_pb2.LookupRemoteRequest),
                 "Describe": unary(self._drain.tracked(blocks.Describe), host_pb2.DescribeRequest),
-                "HoldPins": unary(blocks.HoldPins, host_pb2.HoldPinsRequest),
             },
             "UsageService": {
                 "ReportUsage": unary(usage.ReportUsage, usage_pb2.ReportUsageRequest),
@@ -158,7 +157,7 @@ class HostNode(NonVotingNode):
         return {
             **self._remote.counters,
             "sent_bytes": sum(self._fills.counters().values()),
-            "single_pins": self._pins.single_pins,
+            "single_pins": self._pins.restored_blocks,
         }
 
     async def _on_map(self, cluster_map: ClusterMap) -> None:
@@ -172,7 +171,6 @@ class HostNode(NonVotingNode):
             self._drain.begin()
         self._publisher.check_listing(member, response)
         self._members.update(member, response)
-        self._pins.on_response(member, response)
 
     async def _stay_registered(self) -> NoReturn:
         await self._changes.start()
@@ -213,8 +211,6 @@ class HostNode(NonVotingNode):
     async def _find_unsaved(self) -> str:
         if not self._terminating.is_set():
             return ""
-        if not self._config.cold_dir and (count := self._pins.single_pins):
-            return f"{count} pinned blocks are lost, because no other node has taken them"
         return await finish_writes(self._driver)
 
     async def _leave(self) -> None:

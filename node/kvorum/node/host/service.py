@@ -4,34 +4,34 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import time
 from collections.abc import AsyncIterator, Mapping, Sequence
 from operator import attrgetter
 from typing import Final
 
-from kvorum.core import error_fields, limits
-from kvorum.core.errors import OverloadedError
+from kvorum.core import limits
 from kvorum.core.lookups.block_states import STATE
 from kvorum.core.lookups.loss import Loss
 from kvorum.core.status.account import Cause
 from kvorum.core.validation import check_count, check_range
 from kvorum.node.control.blocks.eventual import COPY_SHARE, EventualBlocks, check_digest
 from kvorum.node.control.holders.peers import requested_record
-from kvorum.node.control.holders.pins import hold_pins
 from kvorum.node.control.holders.remote_blocks import FoundRun
 from kvorum.node.control.rpc.context import ReadContext
 from kvorum.node.control.rpc.interceptor import Context, remaining_s
-from kvorum.node.control.rpc.proto_conversion import check_lease
-from kvorum.node.engine.events.base import NamespaceId, NamespaceRecord
-from kvorum.node.engine.events.cluster import GetPinCost
+from kvorum.node.control.rpc.proto_conversion import check_lease, miss_value
+from kvorum.node.engine.events.base import NamespaceId
+from kvorum.node.engine.events.cluster import PINS_MAX, PinMark, StampPins
 from kvorum.node.host.pins import PinHandoff
 from kvorum.node.host.read_ahead import ReadAhead
 from kvorum.node.host.remote_hits import RemoteHits
-from kvorum.node.runtime.process import wait_for_event
 from kvorum.v1 import cache_pb2, common_pb2, host_pb2
 from kvorum.v1.losses import loss_message
 
 _TIMER_SLACK_S: Final = 0.005
 """An event loop rounds its timers, so one may fire this early."""
+_PIN_SHARE: Final = 0.95
+"""Of a pin's time, so that the caller gets the outcome before its deadline."""
 
 
 class HostBlocks(EventualBlocks):
@@ -92,7 +92,9 @@ class HostBlocks(EventualBlocks):
         record = self._driver.namespace(self._namespace(request, context))
         if request.namespace.fingerprint_digest != record.fingerprint.digest():
             return response
-        elsewhere = [stat for stat in response.stats if stat.miss]  # filled in below
+        pinned_here = {
+            x.key for x, stat in zip(request.blocks, response.stats, strict=True) if stat.pinned
+        }
         held: set[bytes] = set()
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(remaining_s() / 2):
@@ -103,13 +105,7 @@ class HostBlocks(EventualBlocks):
         for run in runs:
             response.stats[absent[run.first]].CopyFrom(run.stats[0])
         for block, stat in zip(request.blocks, response.stats, strict=True):
-            is_unwritten = block.key not in held or self._pins.is_unwritten(record.id, block.key)
-            stat.single_copy = stat.pinned and is_unwritten
-        if request.before_pin:
-            keys = tuple(block.key for block in request.blocks)
-            own_bytes, free_bytes = await self._driver.apply(GetPinCost(record.id, keys))
-            response.pin_bytes = own_bytes + sum(stat.size_bytes for stat in elsewhere)
-            response.pin_room_bytes = free_bytes + self._pins.held_bytes
+            stat.single_copy = block.key in pinned_here and block.key not in held
         return response
 
     async def Touch(
@@ -124,64 +120,31 @@ class HostBlocks(EventualBlocks):
         return response
 
     async def Pin(self, request: cache_pb2.PinRequest, context: Context) -> cache_pb2.PinResponse:
-        """Pin blocks here, and pass the pins to the members."""
+        """Pin blocks on the members, and respond once those have them on disk."""
         record = self._driver.namespace(self._blocks_of(request, context))
         check_digest(request.namespace.fingerprint_digest, record)
+        deadline_s = time.monotonic() + _PIN_SHARE * remaining_s()
         await self._copy_absent(record.id, request.blocks, to_pin=True)
-        try:
-            misses = await self._pin_here(record, request)
-        finally:  # the pins are also in place if they could not be saved
-            offered = self._pins.send_new()
-        await wait_for_event(offered, COPY_SHARE * remaining_s())
-        response = cache_pb2.PinResponse(answerer=self._node.lifecycle.answerer(), misses=misses)
-        for at, (block, miss) in enumerate(zip(request.blocks, misses, strict=True)):
-            if not miss and self._pins.is_new_unwritten(record.id, block.key, offered):
-                response.single_copy.append(at)
-        return response
-
-    async def _pin_here(
-        self, record: NamespaceRecord, request: cache_pb2.PinRequest
-    ) -> list[common_pb2.MissReason.ValueType]:
-        """Pin blocks, if need be in place of pins that the members hold."""
-        keys = [block.key for block in request.blocks]
-        while True:
-            try:
-                return await self._pin_present(
-                    record.id, request, pinned=True, ttl_ms=request.ttl_ms
-                )
-            except OverloadedError as error:
-                if error.field != error_fields.PINNED_MAX:
-                    raise
-                stats = await self._remote.describe_own(record, keys, 0)
-                needed_bytes = sum(stat.size_bytes for stat in stats if not stat.pinned)
-                if not await self._pins.make_room(record.id, keys, needed_bytes):
-                    raise
+        keys = tuple(block.key for block in request.blocks)
+        found = await self._driver.apply(StampPins(record.id, keys, request.ttl_ms))
+        marks = [one for one in found if isinstance(one, PinMark)]
+        for start in range(0, len(marks), PINS_MAX):
+            await self._pins.write(record, marks[start : start + PINS_MAX], deadline_s)
+        misses = [miss_value(None if isinstance(one, PinMark) else one) for one in found]
+        return cache_pb2.PinResponse(answerer=self._node.lifecycle.answerer(), misses=misses)
 
     async def Describe(
         self, request: host_pb2.DescribeRequest, context: Context
     ) -> host_pb2.DescribeResponse:
         """Describe and lease blocks for another node."""
-        record = self._peer_record(request, context)
+        self._node.authorizer.host(request.context, context)
+        record = requested_record(self._driver, request)
         check_lease(request.lease_ms)
         if not await self._remote.may_send(request.blocks):
             return host_pb2.DescribeResponse()
         keys = [block.key for block in request.blocks.blocks]
         stats = await self._remote.describe_own(record, keys, request.lease_ms)
         return host_pb2.DescribeResponse(stats=stats)
-
-    async def HoldPins(
-        self, request: host_pb2.HoldPinsRequest, context: Context
-    ) -> host_pb2.HoldPinsResponse:
-        """Keep the pins that a member forwards from another host like this host's."""
-        record = self._peer_record(request, context)
-        self._node.lifecycle.require_serving()
-        return await hold_pins(request, record, self._driver, self._remote)
-
-    def _peer_record(
-        self, request: host_pb2.DescribeRequest | host_pb2.HoldPinsRequest, context: Context
-    ) -> NamespaceRecord:
-        self._node.authorizer.host(request.context, context)
-        return requested_record(self._driver, request)
 
     async def _copy_absent(
         self,

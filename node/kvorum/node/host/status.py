@@ -16,7 +16,6 @@ from kvorum.core.status.disk_status import is_disk_counter
 from kvorum.core.status.host_status import (
     COUNTS,
     LEAVING,
-    PIN_ROOM,
     SIZES,
     USAGE,
     slow_holder_counters,
@@ -66,7 +65,11 @@ HOST_METRICS: Final[tuple[Metric[cluster_pb2.GetNodeStatusResponse], ...]] = (
     _metric("copies_total", "Copies from other hosts, including failed ones.", "copies"),
     _metric("failed_copies_total", "Copies that failed or did not fit.", "failed_copies"),
     _metric("stale_locations_total", "Requests to a holder that found nothing.", "stale_locations"),
-    _metric("single_pins", "Pinned blocks that no other node has.", "single_pins"),
+    _metric(
+        "single_pins",
+        "Blocks that 0.8.0 pinned on its drives, and that no member has taken yet.",
+        "single_pins",
+    ),
     Metric(
         "kvorum_host_slow_holder",
         "gauge",
@@ -90,10 +93,8 @@ class HostStatus(BaseStatus):
         host: host_pb2.Host,
         changes: ChangeFollower,
         counters: Callable[[], Mapping[str, int]],
-        pinned_bytes_max: int,
     ) -> None:
         super().__init__(sources)
-        self._pinned_bytes_max = pinned_bytes_max
         self._changes = changes
         self._other_counters = counters
         self._report = host_pb2.HostReport(
@@ -124,7 +125,6 @@ class HostStatus(BaseStatus):
         counters = self._report.counters
         counters.clear()
         counters.update({name: getattr(status, name) for name in SIZES})
-        counters[PIN_ROOM] = max(self._pinned_bytes_max - status.pinned_bytes, 0)
         counters.update(slow_holder_counters(slow_holders(counts)))
         for name, count in counts.items():
             if name in _REPORTED or is_disk_counter(name):
@@ -192,11 +192,6 @@ class HostStatus(BaseStatus):
             "the host is restoring its drives": self._is_restoring,
             "the host is registering": not self._changes.is_announced,
         }
-
-    def _not_safe_to_stop(self) -> tuple[str, ...]:
-        if count := self._other_counters()["single_pins"]:
-            return (f"{count} pinned blocks have one copy, as other nodes are unreachable or full",)
-        return ()
 
     def _counters(self, status: cluster_pb2.GetNodeStatusResponse) -> Mapping[str, int]:
         remote_hits = status.counters.get("remote_hit_blocks", 0)

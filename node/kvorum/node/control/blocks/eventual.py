@@ -315,9 +315,15 @@ class EventualBlocks(CacheReads, abc.ABC):
         ttl_ms: int = 0,
     ) -> list[common_pb2.MissReason.ValueType]:
         namespace = self._blocks_of(request, context)
-        if pinned:
-            await self._copy_absent(namespace, request.blocks, to_pin=True)
-        return await self._pin_present(namespace, request, pinned=pinned, ttl_ms=ttl_ms)
+        absent = len(request.blocks)
+        # A copy ends when the arena is full. Blocks can leave it once they are pinned and written.
+        while True:
+            if pinned:
+                await self._copy_absent(namespace, request.blocks, to_pin=True)
+            misses = await self._pin_present(namespace, request, pinned=pinned, ttl_ms=ttl_ms)
+            before, absent = absent, sum(map(bool, misses))
+            if not (pinned and 0 < absent < before):
+                return misses
 
     async def _pin_present(
         self,

@@ -7,7 +7,7 @@ import contextlib
 import time
 from collections import Counter, OrderedDict
 from collections.abc import AsyncIterator, Coroutine, Mapping, Sequence
-from itertools import filterfalse, groupby, takewhile
+from itertools import groupby, takewhile
 from typing import Any, Final, NamedTuple
 
 from kvorum.core import limits
@@ -147,21 +147,6 @@ class RemoteBlocks:
                 return
             self._counters["stale_locations"] += len(stale)
             excluded |= stale
-
-    async def pin_holders(
-        self, record: NamespaceRecord, keys: Sequence[bytes], other_than: str
-    ) -> list[tuple[host_pb2.Host, list[bytes]]]:
-        """Return hosts that have pinned some of the blocks, with those keys. It may miss some."""
-        found, unknown = [], list(keys)
-        excluded = {other_than, *self._peers.unreachable()}
-        for _ in range(_ATTEMPTS):
-            for host, some in await self._locator.each(record, unknown, excluded):
-                stats = await self._describe(host, record, some, 0)
-                pinned = [key for key, stat in zip(some, stats, strict=False) if stat.pinned]
-                found.append((host, pinned))
-                unknown = list(filterfalse(set(pinned).__contains__, unknown))
-                excluded.add(host.name)
-        return found
 
     async def describe_own(
         self, record: NamespaceRecord, keys: Sequence[bytes], lease_ms: int

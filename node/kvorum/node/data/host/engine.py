@@ -26,11 +26,10 @@ from kvorum.node.engine.events.blocks import (
     BeginReadBatch,
     BeginWriteBatch,
     Lookup,
-    Pin,
     Stat,
     Touch,
 )
-from kvorum.node.engine.events.cluster import DropOlder, PinMark, SetMirroredSlots
+from kvorum.node.engine.events.cluster import DropOlder, PinMark, SetMirroredSlots, StampPins
 from kvorum.node.engine.events.load import AddTally
 from kvorum.node.engine.index.namespaces import Namespace
 from kvorum.node.engine.index.table import LIVE
@@ -72,7 +71,7 @@ class HostEngine(LeasedEngine):
     `lease_until_ms` is the end of the default lease.
     """
 
-    leased_events = (Lookup, BeginReadBatch, BeginWriteBatch, Stat, Touch, Pin)
+    leased_events = (Lookup, BeginReadBatch, BeginWriteBatch, Stat, Touch, StampPins)
 
     def __init__(self, settings: EngineSettings) -> None:
         super().__init__(settings)

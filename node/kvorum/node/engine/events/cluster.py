@@ -182,7 +182,7 @@ class PinMark(NamedTuple):
     """A pin or unpin at HLC timestamp `clock`.
 
     Attributes:
-        size_bytes: a pinned block's arena memory.
+        size_bytes: what a pinned block takes in an arena.
         ttl_ms: time until a pin expires; 0 for never.
     """
 
@@ -306,11 +306,19 @@ class GetHeldSlots(Event[bytes]):
 
 
 @dataclass(frozen=True, slots=True)
-class GetPinCost(Event["tuple[int, int]"]):
-    """Return how much of `pinned_max` a pin of the present blocks would take, and what is free."""
+class StampPins(Event["list[PinMark | Miss]"]):
+    """Return the marks that would pin some blocks now, for a node that passes them on."""
 
     namespace: NamespaceId
     keys: tuple[bytes, ...]
+    ttl_ms: int
+
+
+@dataclass(frozen=True, slots=True)
+class SetPinDisk(Event[None]):
+    """Set what a member's disks can hold of pins, which replaces `pinned_bytes_max` as limit."""
+
+    capacity_bytes: int
 
 
 @dataclass(frozen=True, slots=True)

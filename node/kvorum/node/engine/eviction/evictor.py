@@ -6,8 +6,10 @@ from collections.abc import Collection
 from typing import Final
 
 import numpy as np
+from numpy.typing import NDArray
 
 from kvorum.node.engine.context import EngineContext
+from kvorum.node.engine.eviction.retention import Retention
 from kvorum.node.engine.index.namespaces import Namespace
 from kvorum.node.engine.index.store import BlockStore
 from kvorum.node.engine.index.table import (
@@ -38,13 +40,14 @@ _IGNORED: Final = CANDIDATE | OVERWRITE | LOCATED | LINKED | DISPLACED | NO_RECO
 class Evictor:
     """Chooses the blocks; `BlockStore` removes them."""
 
-    def __init__(self, context: EngineContext, store: BlockStore, *, may_spill: bool) -> None:
+    def __init__(self, context: EngineContext, store: BlockStore, retention: Retention) -> None:
         self._rows = context.rows
         self._parts = context.parts
         self._counters = context.counters
         self._clock = context.clock
         self._store = store
-        self._may_spill = may_spill
+        self._retention = retention
+        self._may_spill = not retention.copies_only_pins
         self._scan_at_ms = 0
 
     def recycle(self, victim: int, size: int, count_max: int) -> list[int]:
@@ -96,10 +99,7 @@ class Evictor:
         rows, now_ms = self._rows, self._clock.now_ms
         is_unwritten = rows.flags[victim] & (HAS_COPY | REACHABLE) == REACHABLE
         is_new = now_ms - rows.stored_ms[victim] < NEW_MS
-        if not (is_unwritten and is_new and now_ms >= self._scan_at_ms):
-            return False
-        self._scan_at_ms = now_ms + len(rows.flags) // _ROWS_PER_MS
-        return self.spill(size_bytes)
+        return is_unwritten and is_new and self._may_scan() and self.spill(size_bytes)
 
     def spill(self, size_bytes: int, namespaces: Collection[Namespace] = ()) -> bool:
         """Offload about `size_bytes` of blocks that have a copy but are no eviction candidates.
@@ -108,16 +108,49 @@ class Evictor:
         that is larger than the arena. It scans the whole table, so it is the last resort. Returns
         whether there was such a block.
         """
-        table = self._rows
-        if not self._may_spill or len(self._store.copies) == self._store.copies.cold_blocks:
+        if not self._may_spill:
             return False
+        rows = self._spillable(namespaces, are_pinned=False)
+        # Deepest first, which has the fewest descendants.
+        return self._offload(rows[np.argsort(self._rows.all_index[rows])[::-1]], size_bytes)
+
+    def spill_excess_pins(self) -> bool:
+        """`spill_pins` beyond their share of the arena; return whether that has freed memory."""
+        excess_bytes = self._retention.pinned_excess_bytes
+        return excess_bytes > 0 and self._may_scan() and self.spill_pins(excess_bytes)
+
+    def _may_scan(self) -> bool:
+        """Return whether an optional scan of the table is due, and if so postpone the next."""
+        if self._clock.now_ms < self._scan_at_ms:
+            return False
+        self._scan_at_ms = self._clock.now_ms + len(self._rows.flags) // _ROWS_PER_MS
+        return True
+
+    def spill_pins(self, size_bytes: int) -> bool:
+        """Offload about `size_bytes` of pinned blocks that have a copy; return whether any has."""
+        table, rows = self._rows, self._spillable((), are_pinned=True)
+        # Leased blocks go last, because a client may have mapped them.
+        is_leased = ~self._retention.leases.are_over(rows)
+        depth = table.all_index[rows].astype(np.int64)
+        order = np.lexsort((-depth, table.all_used_ms[rows], is_leased))
+        return self._offload(rows[order], size_bytes)
+
+    def _spillable(
+        self, namespaces: Collection[Namespace], *, are_pinned: bool
+    ) -> NDArray[np.int64]:
+        """Return the blocks in the arena that have a copy, and that no read needs."""
+        table = self._rows
+        if len(self._store.copies) == self._store.copies.cold_blocks:
+            return np.empty(0, np.int64)
         rows = np.flatnonzero(table.all_flags & (COLD | HAS_COPY) == HAS_COPY)
-        rows = rows[(table.all_readers[rows] == 0) & (table.all_pins[rows] == 0)]
+        rows = rows[(table.all_readers[rows] == 0) & ((table.all_pins[rows] > 0) == are_pinned)]
         rows = rows[~np.isin(rows, list(self._store.unread))]
         if namespaces:
             rows = rows[np.isin(table.all_ns_id[rows], [one.number for one in namespaces])]
-        # Deepest first, which has the fewest descendants.
-        for row in rows[np.argsort(table.all_index[rows])[::-1][:_SPILL_BLOCKS_MAX]].tolist():
+        return rows
+
+    def _offload(self, rows: NDArray[np.int64], size_bytes: int) -> bool:
+        for row in rows[:_SPILL_BLOCKS_MAX].tolist():
             size_bytes -= self._store.arena_bytes(row)
             self._counters.chilled_blocks += 1
             self._store.offload_inner(row)

@@ -25,6 +25,7 @@ from kvorum.node.engine.context import EngineContext
 from kvorum.node.engine.eviction.policy import EvictionPolicy
 from kvorum.node.engine.eviction.segment_links import SegmentLinks
 from kvorum.node.engine.index.namespaces import Namespace, key_words
+from kvorum.node.engine.index.parts import DISK_PAGE_BYTES
 from kvorum.node.engine.index.table import (
     CANDIDATE,
     COLD,
@@ -51,6 +52,8 @@ _LESSEES_MAX: Final = 255
 _SLACK: Final = 64
 _PIN_INDEX_BYTES: Final = 256
 """Index memory of a pinned block's mark in `PinTable`."""
+_INDEX_BYTES_PER_PIN: Final = 2_048
+"""Pins beyond `pinned_bytes_max` need this much of the index each, so they leave most of it."""
 
 
 class Leases:
@@ -147,11 +150,16 @@ class Retention:
 
     Invariant: a candidate is a block in the arena that has no child there, no pin and no hold.
     Every such block is a candidate, unless it is leased or being read. A block's pins are its own
-    and those of its descendants, and `pinned_bytes <= pinned_bytes_max`.
+    and those of its descendants.
+
+    On a member, the disk limits the pins, and `pinned_bytes_max` is only their share of the arena:
+    see `Evictor.spill_pins`. Elsewhere it is their limit.
 
     Attributes:
         pinned_bytes: arena bytes of pinned blocks and their ancestors.
         pinned_blocks: their number, with those that are only on disk.
+        pinned_full_bytes: the `Parts.full_bytes` of all those, which count toward the limit.
+        pin_disk_bytes: what a member's disks can hold of pins; None on other nodes.
         pin_index_bytes: index memory of the pins.
         copies_only_pins: see `EngineSettings`. A copy then never stands in for a leased block,
             because clients map those.
@@ -170,6 +178,7 @@ class Retention:
         self._counters = context.counters
         self.policy = policy
         self._pinned_bytes_max = settings.pinned_bytes_max
+        self._pinned_blocks_max = settings.index_bytes_max // _INDEX_BYTES_PER_PIN
         self.copies_only_pins = settings.copies_only_pins
         self.leases = Leases(context.rows, context.clock)
         self.links = SegmentLinks(context.rows, policy, self.hold, self.release)
@@ -178,13 +187,31 @@ class Retention:
         self.orphans = 0
         self.pinned_bytes = 0
         self.pinned_blocks = 0
+        self.pinned_full_bytes = 0
+        self.pin_disk_bytes: int | None = None
         self.pin_index_bytes = 0
         self.on_unpin: Callable[[int], None] = lambda _: None
 
     @property
     def pinnable_bytes(self) -> int:
-        """Arena bytes that can still be pinned."""
-        return self._pinned_bytes_max - self.pinned_bytes
+        """What can still be pinned."""
+        return max(self.pin_limit_bytes - self.pinned_full_bytes, 0)
+
+    @property
+    def pin_limit_bytes(self) -> int:
+        """The limit on `pinned_full_bytes`."""
+        if self.pin_disk_bytes is None:
+            return self._pinned_bytes_max
+        # Each copy has a header.
+        limit_bytes = max(self.pin_disk_bytes - self.pinned_blocks * DISK_PAGE_BYTES, 0)
+        if self.pinned_blocks >= self._pinned_blocks_max:
+            return min(limit_bytes, self._pinned_bytes_max)
+        return limit_bytes
+
+    @property
+    def pinned_excess_bytes(self) -> int:
+        """By how much the pinned blocks exceed their share of the arena; negative below it."""
+        return self.pinned_bytes - self._pinned_bytes_max
 
     @property
     def candidates(self) -> int:
@@ -513,13 +540,8 @@ class Retention:
     # Pins
 
     def pin(self, pinned: Collection[int]) -> None:
-        """Pin blocks, which also protects their ancestors. Idempotent.
-
-        Raises:
-            OverloadedError: the pins would exceed their limit; nothing is pinned.
-        """
+        """Pin blocks, which also protects their ancestors. Idempotent; see `check_pin_room`."""
         rows = self._rows
-        self._check_pinned(self.unprotected_bytes(pinned))
         for row in pinned:
             if not rows.flags[row] & PINNED:
                 rows.flags[row] |= PINNED
@@ -528,7 +550,7 @@ class Retention:
                 self.links.unlink(rows.root_of(row))
 
     def unprotected_bytes(self, pinned: Iterable[int]) -> int:
-        """Return by how much pinning some blocks would raise `pinned_bytes`."""
+        """Return by how much pinning some blocks would raise `pinned_full_bytes`."""
         rows = self._rows
         fresh: set[int] = set()
         for row in pinned:
@@ -536,7 +558,7 @@ class Retention:
                 if rows.pins[one] or one in fresh:
                     break
                 fresh.add(one)
-        return sum(self._parts.arena_bytes(rows.run[one]) for one in fresh)
+        return sum(self._parts.full_bytes(rows.run[one]) for one in fresh)
 
     def unpin(self, row: int) -> None:
         """Unpin a block if it is pinned."""
@@ -546,13 +568,20 @@ class Retention:
             self._add_pins(row, -1)
             self.on_unpin(row)
 
-    def check_growth(self, row: int, arena_bytes: int) -> None:
-        """Raise `OverloadedError` if growing a pinned block would exceed the pin limit."""
-        if self._rows.pins[row] and arena_bytes > 0:
-            self._check_pinned(arena_bytes)
+    def check_replacement(self, row: int, runs: Sequence[int]) -> None:
+        """Raise `OverloadedError` if new runs for a pinned block would exceed the pin limit."""
+        if self._rows.pins[row]:
+            old_bytes = self._parts.full_bytes(self._rows.run[row])
+            self.check_pin_room(self._parts.arena_bytes_of_many(runs) - old_bytes)
+
+    def replace_runs(self, row: int, old: int, new: int) -> None:
+        """Count a block's new payload in place of the old one, given their first runs."""
+        if self._rows.pins[row]:
+            self._count_pinned(old, -1)
+            self._count_pinned(new, 1)
 
     def grow(self, row: int, arena_bytes: int) -> None:
-        """Adjust `pinned_bytes` for a block whose size changed by `arena_bytes`."""
+        """Adjust `pinned_bytes` for a block that has entered or left the arena."""
         if self._rows.pins[row]:
             self.pinned_bytes += arena_bytes
 
@@ -583,15 +612,20 @@ class Retention:
             else:
                 drop(row)
 
-    def _check_pinned(self, more_bytes: int) -> None:
-        if more_bytes > self.pinnable_bytes:
-            self._counters.refused_overloaded += 1
-            raise OverloadedError(
-                f"cannot pin {more_bytes} more bytes: {self.pinned_bytes} bytes are pinned",
-                field=error_fields.PINNED_MAX,
-                limit=f"{self._pinned_bytes_max} bytes",
-                hint="unpin blocks, or raise the node setting `pinned_max`",
-            )
+    def check_pin_room(self, more_bytes: int) -> None:
+        """Raise `OverloadedError` unless that much more can be pinned."""
+        if more_bytes <= self.pinnable_bytes:
+            return
+        self._counters.refused_overloaded += 1
+        advice = "give the members' disks more space"
+        if self.pin_limit_bytes == self._pinned_bytes_max:
+            advice = "raise the node setting `pinned_max`"
+        raise OverloadedError(
+            f"cannot pin {more_bytes} more bytes: {self.pinned_full_bytes} bytes are pinned",
+            field=error_fields.PINNED_MAX,
+            limit=f"{self.pin_limit_bytes} bytes",
+            hint=f"unpin blocks, or {advice}",
+        )
 
     def _add_pins(self, row: int, pins: int) -> None:
         rows = self._rows
@@ -599,7 +633,10 @@ class Retention:
             was_pinned = rows.pins[one] > 0
             rows.pins[one] += pins
             if was_pinned != (rows.pins[one] > 0):
-                arena_bytes = self._parts.arena_bytes(rows.run[one])
-                self.pinned_bytes += arena_bytes if rows.pins[one] else -arena_bytes
-                self.pinned_blocks += 1 if rows.pins[one] else -1
+                self._count_pinned(rows.run[one], 1 if rows.pins[one] else -1)
                 self.refresh(one)
+
+    def _count_pinned(self, run: int, sign: int) -> None:
+        self.pinned_bytes += sign * self._parts.arena_bytes(run)
+        self.pinned_full_bytes += sign * self._parts.full_bytes(run)
+        self.pinned_blocks += sign

@@ -10,12 +10,12 @@ from typing import Final
 
 from kvorum.core import limits
 from kvorum.core.checksum import crc32c
-from kvorum.core.errors import InvalidArgumentError, KvorumError
+from kvorum.core.errors import InvalidArgumentError, KvorumError, QuotaError
 from kvorum.core.structures.columns import gather, group_sums, grouped, records, sorted_by, take
 from kvorum.core.validation import check_range
 from kvorum.node.engine.events.base import RUN_KEYS_MAX, BlockInfo, Miss, ReplicateTombstone
 from kvorum.node.engine.events.blocks import ApplyTombstone, Delete, Pin, Prune, Stat
-from kvorum.node.engine.events.cluster import GetPinCost
+from kvorum.node.engine.events.cluster import PinMark, StampPins
 from kvorum.node.engine.handlers.validation import check_keys
 from kvorum.node.engine.index.namespaces import Namespace
 from kvorum.node.engine.index.table import NO_ROW
@@ -35,6 +35,7 @@ class AdminHandler:
         self._parts = state.parts
         self._retention = state.retention
         self._pins = state.pins
+        self._quotas = state.reservations.quotas
         self._history = state.history
         self._tombstones = state.tombstones
         self._clock = state.clock
@@ -53,6 +54,7 @@ class AdminHandler:
             rows = [one for one in found if not isinstance(one, Miss)]
             if event.pinned:
                 check_range(event.ttl_ms, 0, limits.PIN_TTL_MS_MAX, "ttl_ms")
+                self._check_room(namespace, self._retention.unprotected_bytes(rows))
                 self._pins.pin(rows, self._clock.tick(), self._pins.end_of(event.ttl_ms))
         except KvorumError as error:
             return error
@@ -63,13 +65,32 @@ class AdminHandler:
                 self._pins.unpin(namespace, key, slot, hlc)
         return tuple(one if isinstance(one, Miss) else None for one in found)
 
-    def pin_cost(self, event: GetPinCost) -> tuple[int, int]:
-        """Return what a pin would add to the pinned bytes, and how many more may be pinned."""
-        namespace = self._namespaces.get(event.namespace)
+    def _check_room(self, namespace: Namespace, more_bytes: int) -> None:
+        self._retention.check_pin_room(more_bytes)
+        for quota in self._quotas.of(namespace):
+            if not self._pins.fits_in(quota, more_bytes):
+                raise QuotaError(
+                    f"cannot pin {more_bytes} more bytes: pins fill the {quota.scope} quota",
+                    field=quota.field,
+                    limit=f"{quota.limit_bytes} bytes",
+                    hint="unpin blocks, or raise the quota",
+                )
+
+    def stamp_pins(self, event: StampPins) -> list[PinMark | Miss]:
+        """Return each block's mark, or the reason for which `pin` would not pin it."""
+        namespace, table = self._namespaces.get(event.namespace), self._rows
         check_keys(event.keys, limits.BATCH_ITEMS_MAX)
-        found = [self._reachable(namespace, key) for key in event.keys]
-        rows = [one for one in found if not isinstance(one, Miss)]
-        return self._retention.unprotected_bytes(rows), max(self._retention.pinnable_bytes, 0)
+        check_range(event.ttl_ms, 0, limits.PIN_TTL_MS_MAX, "ttl_ms")
+        hlc = self._clock.tick()
+
+        def mark(key: bytes) -> PinMark | Miss:
+            row = self._reachable(namespace, key)
+            if isinstance(row, Miss):
+                return row
+            size_bytes = self._parts.full_bytes(table.run[row])
+            return PinMark(key, table.slot[row], hlc, True, size_bytes, event.ttl_ms)
+
+        return list(map(mark, event.keys))
 
     def delete(self, event: Delete) -> tuple[int, ...]:
         """Delete blocks and their descendants within the segment."""

@@ -23,20 +23,20 @@ from kvorum.node.engine.events.cluster import (
     PinPage,
     PinResults,
     ReleasePins,
+    SetPinDisk,
 )
 from kvorum.node.engine.events.load import GetPinnedBytes
 from kvorum.node.engine.handlers.validation import check_keys
 from kvorum.node.engine.index.namespaces import Namespace
 from kvorum.node.engine.index.pins import RestorePins
-from kvorum.node.engine.index.table import COLD, LIVE
-from kvorum.node.engine.memory.quotas import Quota
+from kvorum.node.engine.index.table import LIVE
 from kvorum.node.engine.state import State
 
 _ALL_SLOTS: Final = frozenset(range(limits.SLOTS))
 
 
 class PinHandler:
-    """Lists, merges and restores pins, and reports their memory."""
+    """Lists, merges and restores pins, and reports their size."""
 
     def __init__(self, state: State) -> None:
         self._namespaces = state.namespaces
@@ -44,24 +44,28 @@ class PinHandler:
         self._quotas = state.reservations.quotas
         self._clock = state.clock
         self._rows = state.rows
-        self._store = state.store
+        self._parts = state.parts
         self._retention = state.retention
-        self._bytes_max = state.settings.pinned_bytes_max
 
     def bytes_by_slot(self, _: GetPinnedBytes) -> tuple[dict[int, int], int]:
         """Divide the pinned bytes among the slots, as if a namespace's blocks had one size."""
-        table, pinned_bytes = self._rows, self._retention.pinned_bytes
+        table, pinned_bytes = self._rows, self._retention.pinned_full_bytes
         if not pinned_bytes:
-            return {}, self._bytes_max
+            return {}, self._retention.pin_limit_bytes
         rows = np.flatnonzero(table.all_pins)
-        rows = rows[table.all_flags[rows] & (LIVE | COLD) == LIVE]
+        rows = rows[table.all_flags[rows] & LIVE != 0]
         found = np.unique(table.all_ns_id[rows], return_index=True, return_inverse=True)
         firsts, namespace_of_row = found[1:]
-        sizes = np.array([self._store.arena_bytes(row) for row in rows[firsts].tolist()])
+        sizes = np.array([self._parts.full_bytes(table.run[row]) for row in rows[firsts].tolist()])
         weights = np.bincount(table.all_slot[rows], sizes[namespace_of_row])
         slots = np.flatnonzero(weights)
         shares = np.rint(weights[slots] * pinned_bytes / weights.sum()).astype(np.int64)
-        return dict(zip(slots.tolist(), shares.tolist(), strict=True)), self._bytes_max
+        by_slot = dict(zip(slots.tolist(), shares.tolist(), strict=True))
+        return by_slot, self._retention.pin_limit_bytes
+
+    def set_disk(self, event: SetPinDisk) -> None:
+        """Let the disk limit the pins."""
+        self._retention.pin_disk_bytes = event.capacity_bytes
 
     def page(self, event: ListPins) -> PinPage:
         """Return the next pins and unpins."""
@@ -133,10 +137,7 @@ class PinHandler:
     def room(self, event: GetPinRoom) -> int:
         """Return the bytes that can still be pinned."""
         quotas = self._quotas.of(self._namespaces.get(event.namespace))
-        return max(min([self._retention.pinnable_bytes, *map(self._room_bytes, quotas)]), 0)
-
-    def _room_bytes(self, quota: Quota) -> int:
-        return quota.limit_bytes - sum(map(self._pins.pinned_bytes, quota.namespaces))
+        return max(min([self._retention.pinnable_bytes, *map(self._pins.room_in, quotas)]), 0)
 
     def _within_quotas(
         self, namespace: Namespace, marks: Sequence[PinMark], lacking: list[int]
@@ -146,8 +147,8 @@ class PinHandler:
         The peer would send the others in every round, and each would be rejected.
         """
         for quota in self._quotas.of(namespace):
-            if not lacking or quota.has_room(sum(marks[at].size_bytes for at in lacking)):
+            if self._pins.fits_in(quota, sum(marks[at].size_bytes for at in lacking)):
                 continue
             totals = list(accumulate(marks[at].size_bytes for at in lacking))
-            lacking = lacking[: bisect_right(totals, self._room_bytes(quota))]
+            lacking = lacking[: bisect_right(totals, self._pins.room_in(quota))]
         return lacking

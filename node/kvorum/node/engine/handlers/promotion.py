@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from itertools import accumulate
 from typing import Final
 
+from kvorum.core import error_fields
 from kvorum.core.errors import InternalError, KvorumError, OverloadedError
 from kvorum.core.structures.columns import flattened, gather, grouped, records, take
 from kvorum.node.engine.events.base import Extent
@@ -190,7 +191,9 @@ class PromotionHandler:
                 f"no free memory to decode {sizes[0]} bytes ahead", field="engine.capacity_bytes"
             )
         try:
-            count = min(self._count_in_share(sizes, event), self._count_pinnable(grant.rows, sizes))
+            count = self._count_in_share(sizes, event)
+            if event.purpose is Purpose.WARM:
+                count = min(count, self._count_in_pinned_share(grant.rows, sizes))
             wanted = parts[: count * grant.namespace.parts]
             grant.runs = self._reservations.stage_leading(grant.namespace, wanted)
         except KvorumError:
@@ -243,13 +246,18 @@ class PromotionHandler:
     def _ahead_bytes(self) -> int:
         return self._unread.arena_bytes + self._reservations.staged_bytes
 
-    def _count_pinnable(self, rows: list[int], sizes: list[int]) -> int:
-        """Return how many leading blocks the limit on pinned bytes allows; raise for none."""
-        pins, arena_bytes = self._rows.pins, self._store.arena_bytes
-        self._retention.check_growth(rows[0], sizes[0] - arena_bytes(rows[0]))
-        pairs = zip(rows, sizes, strict=False)
-        growth = sum([size - arena_bytes(row) for row, size in pairs if pins[row]])
-        return 1 if growth > max(self._retention.pinnable_bytes, 0) else len(sizes)
+    def _count_in_pinned_share(self, rows: list[int], sizes: list[int]) -> int:
+        """Return how many leading blocks can be warmed without displacing pins; raise for none."""
+        pins, room_bytes = self._rows.pins, max(-self._retention.pinned_excess_bytes, 0)
+        growth = accumulate(
+            size if pins[row] else 0 for row, size in zip(rows, sizes, strict=False)
+        )
+        if not (count := bisect_right(list(growth), room_bytes)):
+            raise OverloadedError(
+                f"pinned blocks fill their share of the arena: {self._retention.pinned_bytes} bytes",
+                field=error_fields.PINNED_MAX,
+            )
+        return count
 
     def _publish(self, grant: _Grant, positions: list[int]) -> None:
         """Make the blocks at `positions` readable; the grant keeps the runs of the others."""

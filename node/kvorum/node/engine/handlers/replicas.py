@@ -356,8 +356,7 @@ class ReplicaHandler:
         )
         row = self._store.find(namespace, block.key)
         if row is not None:
-            growth = sum(map(self._parts.arena_bytes, grant.runs)) - self._store.arena_bytes(row)
-            self._retention.check_growth(row, growth)
+            self._retention.check_replacement(row, grant.runs)
         self._reservations.unstage(namespace, grant.runs)
         if row is None:
             self._counters.replica_blocks += 1

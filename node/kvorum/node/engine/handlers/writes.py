@@ -181,7 +181,7 @@ class WriteHandler:
 
     def _complete(self, group: StagedGroup, row: int | None) -> WriteReply:
         """Make a complete group visible, or release it if the block already has this group."""
-        namespace, item, parts = group.namespace, group.item, self._parts
+        namespace, item = group.namespace, group.item
         runs = group.runs()
         number = self._number(item, group.writer, runs)
         if row is not None and self._rows.group[row] == number:
@@ -190,8 +190,7 @@ class WriteHandler:
         overwrite = namespace.is_overwrite(group.condition, is_present=row is not None)
         payload = self._payload(number, runs, overwrite=overwrite)
         if row is not None:
-            growth = sum(map(parts.arena_bytes, runs)) - self._store.arena_bytes(row)
-            self._retention.check_growth(row, growth)
+            self._retention.check_replacement(row, runs)
         self._staging.transfer_parts(group)
         self._place(namespace, item, row, payload)
         self._staging.end(group)
@@ -219,8 +218,7 @@ class WriteHandler:
         overwrite = namespace.is_overwrite(condition, is_present=row is not None)
         payload = self._payload(number, [run], overwrite=overwrite)
         if row is not None:
-            growth = self._parts.arena_bytes(run) - self._store.arena_bytes(row)
-            self._retention.check_growth(row, growth)
+            self._retention.check_replacement(row, (run,))
         self._reservations.unstage(namespace, (run,))
         self._place(namespace, item, row, payload)
         if self._staging:

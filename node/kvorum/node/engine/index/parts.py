@@ -28,7 +28,13 @@ from kvorum.native import accelerated
 from kvorum.node.engine.events.base import Extent
 from kvorum.node.engine.events.blocks import PartSpan
 from kvorum.node.engine.index.table import NO_ROW
-from kvorum.node.engine.memory.allocator import GRANULE_BYTES, OFFLOADED, UNUSED, Allocator
+from kvorum.node.engine.memory.allocator import (
+    GRANULE_BYTES,
+    OFFLOADED,
+    UNUSED,
+    Allocator,
+    granule_bytes,
+)
 
 NO_SHAPE: Final = 0
 _FRAMES_MAX: Final = 65_536
@@ -210,6 +216,10 @@ class PartTable:
             granules += self.runs.size[first]  # 0 for a cold part
             first = self.runs.next[first]
         return granules * GRANULE_BYTES
+
+    def full_bytes(self, first: int) -> int:
+        """Return what a block's parts occupy in the arena if they are neither cold nor recoded."""
+        return sum(map(granule_bytes, gather(self.runs.length, self.runs_of(first))))
 
     def size_bytes(self, first: int) -> int:
         """Return the bytes of a block's parts together."""

@@ -32,6 +32,7 @@ from kvorum.node.engine.index.namespaces import Namespace
 from kvorum.node.engine.index.table import DISPLACED, REACHABLE
 from kvorum.node.engine.index.tombstones import Tombstones
 from kvorum.node.engine.index.watermarks import Watermarks
+from kvorum.node.engine.memory.quotas import Quota
 
 WAITING_MAX: Final = 8_192
 """Pins that wait for their block."""
@@ -132,7 +133,7 @@ class PinTable:
         return self._clock.now_ms + ttl_ms if ttl_ms else 0
 
     def pin(self, rows: Collection[int], hlc: int, ends_ms: int) -> None:
-        """Pin reachable blocks at `hlc` until `ends_ms`; raises as `Retention.pin` does."""
+        """Pin reachable blocks at `hlc` until `ends_ms`, whether or not they fit."""
         self._retention.pin(rows)
         table = self._rows
         for row in rows:
@@ -212,7 +213,8 @@ class PinTable:
         """Apply a saved mark unless a later one is known; return whether its block is pinned.
 
         The pin of an absent block is discarded. Watermarks do not apply to a saved pin, because
-        any unpin that this node received would have replaced it.
+        any unpin that this node received would have replaced it. Nor does the pin limit, because
+        the disk has the block already.
         """
         key, slot, hlc, state, ends_ms = saved
         self._clock.advance_past(hlc)
@@ -223,7 +225,7 @@ class PinTable:
             known = self._find(namespace.number, key)
             ended = max(self.unpinned_at(namespace, key), self._released.get(namespace.number))
             if hlc > max(0 if known is None else known.clock, ended):
-                self._pin_if_room(row, _Waiting(hlc, ends_ms, 0))
+                self.pin((row,), hlc, ends_ms)
         known = self._find(namespace.number, key)
         self._record_change(namespace.number, known or saved)
         return known is not None and known.pinned
@@ -287,11 +289,20 @@ class PinTable:
         unpinned = 0 if known is None or known.pinned else known.clock
         return max(unpinned, self._tombstones.latest(namespace, key))
 
-    def pinned_bytes(self, namespace: Namespace) -> int:
-        """Return the arena memory of a namespace's pinned blocks. It visits every mark."""
+    def room_in(self, quota: Quota) -> int:
+        """Return what can still be pinned under a quota. Pins count even if only on disk."""
+        return quota.limit_bytes - sum(map(self._full_bytes, quota.namespaces))
+
+    def fits_in(self, quota: Quota, more_bytes: int) -> bool:
+        """Compare with `room_in`, which visits every mark, unless all of the node's pins fit."""
+        if self._retention.pinned_full_bytes + more_bytes <= quota.limit_bytes:
+            return True
+        return more_bytes <= max(self.room_in(quota), 0)
+
+    def _full_bytes(self, namespace: Namespace) -> int:
         marks = self._marks.get(namespace.number) or _Marks()
         rows = (namespace.rows[mark.key] for mark in marks.by_key.values() if mark.pinned)
-        return sum(self._parts.arena_bytes(self._rows.run[row]) for row in rows)
+        return sum(self._parts.full_bytes(self._rows.run[row]) for row in rows)
 
     def version(self, namespace: Namespace) -> tuple[int, ...]:
         """Return numbers that change with a namespace's marks; none if it has no mark."""
@@ -324,7 +335,7 @@ class PinTable:
                 namespace.number, mark.key, mark.slot, hlc, pinned=mark.pinned, ends_ms=mark.ends_ms
             )
         run = self._rows.run[namespace.rows[mark.key]] if mark.pinned else None
-        size_bytes = 0 if run is None else self._parts.arena_bytes(run)
+        size_bytes = 0 if run is None else self._parts.full_bytes(run)
         ttl_ms = max(mark.ends_ms - self._clock.now_ms, 1) if mark.ends_ms else 0
         return PinMark(mark.key, mark.slot, hlc, mark.pinned, size_bytes, ttl_ms)
 

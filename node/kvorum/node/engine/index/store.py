@@ -208,7 +208,7 @@ class BlockStore:
             rows.flags[row] |= RECODED
         growth = parts.arena_bytes(new) - parts.arena_bytes(old)
         self._namespaces.numbered(rows.ns_id[row]).add_used(growth)
-        self._retention.grow(row, growth)
+        self._retention.replace_runs(row, old, new)
         self.index_bytes += parts.index_bytes(new) - parts.index_bytes(old)
         self._free(self._leave_to_readers([row], [old]))
 

@@ -103,7 +103,7 @@ class Reservations:
         self._store = store
         self._sweeper = sweeper
         self._compactor = Compactor(context, retention)
-        self._evictor = Evictor(context, store, may_spill=not retention.copies_only_pins)
+        self._evictor = Evictor(context, store, retention)
         self._stamp = 0
         self._evicted = 0
         self.quotas = Quotas(context.namespaces, settings.capacity_bytes)
@@ -138,7 +138,7 @@ class Reservations:
             try:
                 return self.stage_optional(namespace, frame_sizes, checksums, codec)
             except ArenaFullError:
-                if not (self._may_fit(need) and self._evictor.spill(need)):
+                if not (self._may_fit(need) and self._spill_any(need)):
                     self._counters.refused_arena_full += 1
                     raise
             except QuotaError:
@@ -331,7 +331,11 @@ class Reservations:
             if allocator.used_bytes <= size_bytes:
                 break
         if allocator.used_bytes == before:
-            self._evictor.spill(before - size_bytes)
+            self._spill_any(before - size_bytes)
+
+    def _spill_any(self, size_bytes: int) -> bool:
+        """The last resort, when no block is evictable. Return whether it has freed memory."""
+        return self._evictor.spill(size_bytes) or self._evictor.spill_pins(size_bytes)
 
     def unstage_many(self, namespace: Namespace, runs: Sequence[int]) -> None:
         """`unstage` for many runs."""
@@ -447,7 +451,9 @@ class Reservations:
 
     def _may_fit(self, need: int) -> bool:
         """Whether eviction could free `need` bytes; avoids emptying the cache for nothing."""
-        unevictable = self._retention.pinned_bytes + self.staged_bytes + self._store.draining_bytes
+        unevictable = self.staged_bytes + self._store.draining_bytes
+        if not len(self._store.copies):  # otherwise pinned blocks may be able to leave
+            unevictable += self._retention.pinned_bytes
         return self._settings.capacity_bytes - unevictable >= need
 
     def _evict_and_compact(self, need: int, count_max: int) -> list[int]:
@@ -496,11 +502,13 @@ class Reservations:
         return self._retention.victims(namespace)
 
     def _spill_for_new(self, size_bytes: int) -> tuple[int, Iterator[int]]:
-        """Try `Evictor.spill_instead_of` the next victim; return the bytes freed, and victims."""
+        """Spill what goes before the next victim; return the bytes freed, and the victims."""
+        free_bytes = self._allocator.free_bytes
+        if self._evictor.spill_excess_pins():
+            return self._allocator.free_bytes - free_bytes, self._victims(None)
         victims = self._victims(None)
         if not len(self._store.copies) or (first := next(victims, None)) is None:
             return 0, victims
-        free_bytes = self._allocator.free_bytes
         if self._evictor.spill_instead_of(first, size_bytes):
             return self._allocator.free_bytes - free_bytes, self._victims(None)
         return 0, chain((first,), victims)

@@ -42,6 +42,7 @@ _DEADLINE_SHARE: Final = 0.5
 _QUOTA_SLOTS_MAX: Final = 1 << 18
 """Entries that fit in one response. Further quotas are left to the confirmation."""
 _SHOWN_MAX: Final = 3
+_LIMIT_NAMES: Final = {PINNED_MAX: "its room for pins"}
 
 
 def eventual_records(driver: EngineClient) -> list[NamespaceRecord]:
@@ -88,9 +89,7 @@ class PinRoomCheck:
         sources, targets = {move.source for move in moves}, {move.target for move in moves}
         members = [one for one in cluster_map.members if one.shard in sources | targets]
         timeout_s = min(deadline_s * _DEADLINE_SHARE, CALL_S)
-        responses = await asyncio.gather(
-            *(self._usage(one, timeout_s, with_drives=one.shard in sources) for one in members)
-        )
+        responses = await asyncio.gather(*(self._usage(one, timeout_s) for one in members))
         by_member = dict(zip(members, responses, strict=True))
         usages = {member: usage for member, usage in by_member.items() if usage}
         if found := shortfalls(usages, cluster_map.slots, after):
@@ -107,17 +106,13 @@ class PinRoomCheck:
                     hint="start the members; one that is lost can start with an empty state_dir",
                 )
 
-    async def _usage(
-        self, member: Member, timeout_s: float, *, with_drives: bool
-    ) -> dict[str, PinUsage] | None:
+    async def _usage(self, member: Member, timeout_s: float) -> dict[str, PinUsage] | None:
         """Return a member's limits; None without a response."""
         context, identity = self._context, self._context.lifecycle.identity
         is_own = member.name == identity.member.name
         if not is_own and context.membership.state(member.name) is MemberState.DOWN:
             return None
-        request = shard_pb2.GetPinUsageRequest(
-            context=request_context(identity.map_digest), with_drives=with_drives
-        )
+        request = shard_pb2.GetPinUsageRequest(context=request_context(identity.map_digest))
         peer = context.channels.peer(member)
         try:
             response = await peer.call(peer.moves.GetPinUsage, request, timeout_s)
@@ -131,7 +126,7 @@ def _refusal(found: Sequence[Shortfall]) -> InvalidArgumentError:
     reasons = [
         f"{one.member.name} would hold {_size(one.own_bytes + one.incoming_bytes)} "
         f"({_size(one.own_bytes)} of its own and {_size(one.incoming_bytes)} that move), "
-        f"but {one.limit} is {_size(one.limit_bytes)}"
+        f"but {_LIMIT_NAMES.get(one.limit, one.limit)} is {_size(one.limit_bytes)}"
         for one in found[:_SHOWN_MAX]
     ]
     if len(found) > _SHOWN_MAX:
@@ -148,11 +143,10 @@ def _size(size_bytes: int) -> str:
 
 
 async def pin_usage(
-    driver: EngineClient, tenant_quotas: Mapping[str, int], *, with_drives: bool
+    driver: EngineClient, tenant_quotas: Mapping[str, int]
 ) -> shard_pb2.GetPinUsageResponse:
     """Respond to a `PinRoomCheck`."""
-    in_arena, bytes_max = await driver.apply(GetPinnedBytes())
-    total = Counter(in_arena)
+    total, bytes_max = await driver.apply(GetPinnedBytes())
     by_quota = defaultdict[tuple[str, int], Counter[int]](Counter)
     for record in await marked_records(driver):
         tenant, name = record.id
@@ -161,13 +155,12 @@ async def pin_usage(
             (f"the quota of tenant {tenant}", tenant_quotas.get(tenant, 0)),
         ]
         async for pins in held_pins(driver, record.id, None):
-            sizes = await _drive_bytes(driver, record, pins) if with_drives else Counter[int]()
-            total.update(sizes)
+            sizes = Counter[int]()
             for pin in pins:
                 sizes[pin.slot] += pin.size_bytes
             for quota, limit_bytes in quotas:
                 if limit_bytes:
-                    by_quota[quota, limit_bytes].update(+sizes)
+                    by_quota[quota, limit_bytes].update(sizes)
     response, entries = shard_pb2.GetPinUsageResponse(), 0
     response.limits.add(name=PINNED_MAX, limit_bytes=bytes_max, slot_bytes=total)
     for (quota, limit_bytes), sizes in by_quota.items():
@@ -175,19 +168,6 @@ async def pin_usage(
         if entries <= _QUOTA_SLOTS_MAX:
             response.limits.add(name=quota, limit_bytes=limit_bytes, slot_bytes=sizes)
     return response
-
-
-async def _drive_bytes(
-    driver: EngineClient, record: NamespaceRecord, pins: Sequence[PinMark]
-) -> Counter[int]:
-    """Return by slot the size of the pinned blocks that are only on a drive."""
-    sizes = Counter[int]()
-    if cold := [pin for pin in pins if not pin.size_bytes]:
-        keys = tuple(pin.key for pin in cold)
-        infos = await driver.apply(Stat(record.id, record.fingerprint.digest(), keys))
-        for pin, info in zip(cold, infos, strict=True):
-            sizes[pin.slot] += info.size_bytes
-    return sizes
 
 
 # During a move
@@ -219,7 +199,7 @@ class LeftPins(NamedTuple):
                 f"shard {shard} has not taken {self.pins} pins of {_size(self.size_bytes)}: "
                 f"its members have room for {_size(self.room_bytes)}",
                 field=error_fields.PINNED_MAX,
-                hint="unpin prefixes, or raise pinned_max or the quota",
+                hint="unpin prefixes, give the members more disk space, or raise the quota",
             )
 
 

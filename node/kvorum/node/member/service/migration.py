@@ -171,7 +171,7 @@ class MoveService(shard_pb2_grpc.MoveServiceServicer):
     ) -> shard_pb2.GetPinUsageResponse:
         """Return this node's limits on pins, and the pinned bytes under each."""
         self._authorizer.peer(request.context, context)
-        return await pin_usage(self._driver, self._tenant_quotas, with_drives=request.with_drives)
+        return await pin_usage(self._driver, self._tenant_quotas)
 
     async def FindPins(
         self, request: shard_pb2.FindPinsRequest, context: Context

@@ -213,18 +213,27 @@ class Demoter:
             raise self.pin_error()
 
     @property
-    def pin_room_bytes(self) -> int:
-        """What can still be pinned without displacing the copy of another pin."""
-        return max(self._drives.pin_capacity_bytes - self._driver.engine.pinned_disk_bytes, 0)
+    def pin_capacity_bytes(self) -> int:
+        """What the drives can hold of pins. Where they are also a cache, they keep half for it."""
+        capacity_bytes = self._drives.pin_capacity_bytes
+        if self._settings.only_pins:
+            return capacity_bytes
+        in_arena_bytes = self._driver.engine.settings.pinned_bytes_max
+        return min(capacity_bytes, max(self._drives.capacity_bytes // 2, in_arena_bytes))
+
+    @property
+    def has_working_drive(self) -> bool:
+        """Whether any drive is without a fault."""
+        return any(drive.health.fault is None for drive in self._drives.all)
 
     def pin_error(self) -> KvorumError:
         """Return the error for a pin that cannot be written."""
-        if all(drive.health.fault is not None for drive in self._drives.all):
+        if not self.has_working_drive:
             return UnavailableError("cannot write pinned blocks: disk failure", field=self._field)
         return OverloadedError(
             "the disk has no room for more pinned blocks",
             field=error_fields.PINNED_MAX,
-            limit=f"{self._drives.pin_capacity_bytes} bytes",
+            limit=f"{self.pin_capacity_bytes} bytes",
             hint=f"unpin blocks, or give the members' `{self._field}` more space",
         )
 

@@ -17,17 +17,16 @@ from kvorum.system.files import sync_path
 NAME: Final = "pinned_blocks"
 _FILE_SYSTEM_SHARE: Final = 0.45
 """The strong tier takes up to half, and the logs need the rest."""
-_SLACK_BYTES: Final = 256 << 20
-"""For the headers of small blocks, and for the files that the store keeps free."""
+_UNSIZED_BYTES: Final = 1 << 40
+"""The limit on a file system that reports no size."""
 _SEGMENT_SUFFIXES: Final = (".dead", ".seg")
 
 
-def size_bytes(state_dir: Path, pinned_bytes_max: int) -> int:
-    """Return the directory's limit. Up to half of a file is dead records until it is compacted."""
-    wanted_bytes = 2 * pinned_bytes_max + _SLACK_BYTES
+def size_bytes(state_dir: Path) -> int:
+    """Return the directory's limit. It shrinks while other files leave less space."""
     if total_bytes := file_system(state_dir).size_bytes:
-        wanted_bytes = min(wanted_bytes, int(total_bytes * _FILE_SYSTEM_SHARE))
-    return max(wanted_bytes, DRIVE_BYTES_MIN)
+        return max(int(total_bytes * _FILE_SYSTEM_SHARE), DRIVE_BYTES_MIN)
+    return _UNSIZED_BYTES
 
 
 def has_blocks(directory: Path, listed: Collection[bytes] | None) -> bool:

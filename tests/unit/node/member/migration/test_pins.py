@@ -76,7 +76,7 @@ class Node:
             self.fake.driver.apply(CommitReplica(grant.id))
 
     async def GetPinUsage(self, request, **_):
-        return await pin_usage(self.driver, self.tenant_quotas, with_drives=request.with_drives)
+        return await pin_usage(self.driver, self.tenant_quotas)
 
     async def FindPins(self, request, **_):
         return await find_pins(self.driver, request)

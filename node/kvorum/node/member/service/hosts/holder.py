@@ -10,8 +10,8 @@ from kvorum.core.validation import check_count
 from kvorum.node.config import NodeConfig
 from kvorum.node.control.cluster.channels import PeerChannels
 from kvorum.node.control.holders.peers import requested_record
-from kvorum.node.control.holders.pins import hold_pins, save_pins
-from kvorum.node.control.rpc.interceptor import Context, remaining_s
+from kvorum.node.control.holders.pins import hold_pins
+from kvorum.node.control.rpc.interceptor import Context
 from kvorum.node.control.rpc.proto_conversion import check_blocks, check_lease
 from kvorum.node.engine.events.base import NamespaceRecord
 from kvorum.node.engine.events.blocks import Lookup
@@ -21,7 +21,6 @@ from kvorum.node.member.context import ServiceContext
 from kvorum.node.member.service.hosts.held_slots import FILE_NAME, HeldSlots
 from kvorum.node.member.service.hosts.log_follower import LogFollower
 from kvorum.node.member.service.hosts.overwrites import Overwrites
-from kvorum.node.member.service.hosts.pin_forwarding import PinForwarder
 from kvorum.node.member.service.hosts.reads import HostReads, PeerDirectory
 from kvorum.placement.hosts.changes import Follower
 from kvorum.v1 import host_pb2
@@ -45,7 +44,6 @@ class MemberHolder:
         self._remote = remote = self.reads.remote
         self.overwrites = Overwrites(node.driver, remote)
         self.changes = LogFollower(node, position, remote.cancel_outdated, self.overwrites.apply)
-        self._forwarder = PinForwarder(node.control.hosts, self.reads.peers, remote)
         self.slots = HeldSlots(node, config.state_folder / FILE_NAME if config.cold_store else None)
 
     async def run(self) -> None:
@@ -93,10 +91,4 @@ class MemberHolder:
         for mark in request.marks:
             if not (self._node.owns(mark.slot) and self._node.served_slots.serves(mark.slot)):
                 raise NotOwnerError(f"slot {mark.slot} belongs to another shard", field="marks")
-        allowed_s = remaining_s()
-        response = await hold_pins(request, record, self._node.driver, self._remote)
-        await save_pins(request, record, self._node.driver, response)
-        # A long copy or write is no lack of room, and continues with the host's next offer.
-        if remaining_s() > allowed_s / 2:
-            await self._forwarder.forward(record, request, response)
-        return response
+        return await hold_pins(request, record, self._node.driver, self._remote)
