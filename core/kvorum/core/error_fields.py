@@ -23,6 +23,8 @@ NODE: Final = "node"
 from a host node: it has no lease for the namespace."""
 OWNER: Final = "KVORUM_OWNER"
 """With `UnavailableError`: another user's program listens at the node's address."""
+PIN: Final = "pin"
+"""From a host node: the members have not written a pin. The node itself works."""
 PINNED_MAX: Final = "engine.pinned_bytes_max"
 """With `OverloadedError`: the node has no room for more pins."""
 

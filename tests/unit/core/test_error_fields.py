@@ -20,6 +20,7 @@ def test_the_fields_keep_their_released_texts():
         "NODE": "node",
         "OWNER": "KVORUM_OWNER",
         "PAYLOAD_MAX": "payload_max",
+        "PIN": "pin",
         "PINNED_MAX": "engine.pinned_bytes_max",
         "QUOTA_MARGIN": "quota_margin",
         "STATE_DIR": "state_dir",

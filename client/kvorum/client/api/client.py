@@ -375,8 +375,7 @@ class AsyncClient:
         Pinning a prompt twice makes one pin. A pin that is refused leaves every block as it was.
 
         Returns:
-            The number of blocks that a replica has pinned and written to disk. With host nodes,
-            its `single_copy` counts those that no member has on disk yet.
+            The number of blocks that a replica has pinned and written to disk.
 
         Raises:
             InvalidArgumentError: `tokens` is malformed.

@@ -43,7 +43,8 @@ class ClientSettings:
         fetch_deadline_s: time limit of a fetch in seconds. The default applies per GiB above 1 GiB.
         store_deadline_s: time limit of a store in seconds. The default applies per GiB above 1 GiB.
         call_deadline_s: time limit of any other call, in seconds. The default applies per 1,024
-            blocks of a longer pin, unpin, delete, touch or stat.
+            blocks of a longer pin, unpin, delete, touch or stat. A pin also gets a second for each
+            50 MB, in which the members write it.
         connect_wait_s: seconds that entering a `with` block waits for the first connection attempt;
             0 does not wait.
         stall_s: seconds without progress after which a transfer fails over to another replica, if

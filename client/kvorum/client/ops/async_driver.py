@@ -51,7 +51,6 @@ from kvorum.client.types.results import (
     Fetched,
     FetchOutcome,
     Hit,
-    Pinned,
     StoredBlock,
     StoreOutcome,
     StoreResult,
@@ -79,8 +78,8 @@ _FAILURES: Final = frozenset(
     {MissReason.NODE_DOWN, MissReason.TIMEOUT, MissReason.DENIED, MissReason.CHECKSUM}
 )
 """Miss reasons with which a call counts as failed in the metrics."""
-_PIN_ELEMENTS_PER_S: Final = 25e6
-"""A slow volume's 50 MB/s, for elements of two bytes."""
+_PIN_BYTES_PER_S: Final = 50e6
+"""The rate of a slow volume."""
 
 
 class AsyncDriver:
@@ -499,7 +498,7 @@ class AsyncDriver:
         deadline += self._extra_s(len(blocks))
         return await self._block_ops.touch(meta, blocks, lease_s, deadline)
 
-    async def pin(self, known: KnownKeys, *, pinned: bool, ttl_ms: int = 0) -> Pinned:
+    async def pin(self, known: KnownKeys, *, pinned: bool, ttl_ms: int = 0) -> int:
         """Set or clear the pins of blocks, whatever needs them; return how many are present.
 
         Only `PinRegistry` may call it. The nodes end the pins after `ttl_ms`, unless that is 0.
@@ -508,8 +507,8 @@ class AsyncDriver:
             meta, deadline = await self.begin(confirms_absence=not pinned)
             blocks = block_ids(meta, known)
             deadline += self._extra_s(len(blocks))
-            if pinned:
-                deadline += self._write_s(meta, len(blocks))
+            if pinned and not meta.strong:
+                deadline += await self._write_s(meta, blocks, deadline)
             return await self.with_redirects(
                 meta,
                 deadline,
@@ -517,7 +516,7 @@ class AsyncDriver:
                     meta, blocks, deadline, pinned=pinned, ttl_ms=ttl_ms
                 ),
             )
-        return Pinned(0)
+        return 0
 
     async def stat(
         self, tokens: Prompt, extras: KeyExtras | None, consistency: Consistency
@@ -574,14 +573,12 @@ class AsyncDriver:
         errors = (NamespaceNotFoundError,) if self._target.create else ()
         return contextlib.suppress(*errors)
 
-    def _write_s(self, meta: ClusterMetadata, blocks: int) -> float:
-        """Return what a pin adds to the default deadline for members to write its blocks."""
-        is_default = self._settings.call_deadline_s == DEFAULT_SETTINGS.call_deadline_s
-        if meta.home or not is_default:  # a host node responds in time, with `single_copy`
-            return 0.0
-        model = meta.fingerprint
-        elements = 2 * model.layers * model.kv_heads * model.head_size * model.block_tokens
-        return blocks * elements / _PIN_ELEMENTS_PER_S
+    async def _write_s(
+        self, meta: ClusterMetadata, blocks: Sequence[BlockId], deadline: float
+    ) -> float:
+        """Return what a pin adds to its deadline for the members to write the blocks."""
+        stats = await self._block_ops.stat(meta, blocks, deadline, Consistency.LINEARIZABLE)
+        return sum(stat.size_bytes for stat in stats) / _PIN_BYTES_PER_S
 
     def _extra_s(self, blocks: int) -> float:
         """Return what a call for many blocks adds to the default deadline, which is for a batch."""

@@ -32,7 +32,7 @@ from kvorum.client.transport.errors import grpc_write_error, miss_reason_of, par
 from kvorum.client.transport.rpc import NodeStubs, RpcClient, namespace_ref
 from kvorum.client.transport.write_ids import WriteAttempt
 from kvorum.client.types.metadata import ClusterMetadata, Prompt
-from kvorum.client.types.results import BlockStat, Hit, Pinned
+from kvorum.client.types.results import BlockStat, Hit
 from kvorum.core import limits
 from kvorum.core.errors import (
     KvorumError,
@@ -295,26 +295,20 @@ class BlockOps:
         *,
         pinned: bool,
         ttl_ms: int = 0,
-    ) -> Pinned:
+    ) -> int:
         """Pin or unpin blocks; return how many are present on at least one replica.
 
         An unpin raises if only members that may be behind have applied it.
         """
         if not pinned:
-            return Pinned(await self._unpin(meta, blocks, deadline))
-        single_copy = 0
+            return await self._unpin(meta, blocks, deadline)
 
         def build(link: NodeStubs, common: dict[str, Any]) -> tuple[Any, Any]:
             return link.cache.Pin, cache_pb2.PinRequest(**common, ttl_ms=ttl_ms)
 
-        def misses(response: cache_pb2.PinResponse) -> Sequence[int]:
-            nonlocal single_copy
-            single_copy += len(response.single_copy)
-            return response.misses
-
         # A replica that has not received a recent store yet says nothing about the one that has.
         block_results = await self._call_replicas(
-            meta, blocks, build, misses, deadline, is_conclusive=lambda miss: not miss
+            meta, blocks, build, _MISSES, deadline, is_conclusive=lambda miss: not miss
         )
         count = 0
         for result in block_results:
@@ -322,7 +316,7 @@ class BlockOps:
                 count += 1
             elif isinstance(result.error, OverloadedError):  # only that replica may have the block
                 raise result.error
-        return Pinned(count, single_copy)
+        return count
 
     async def _unpin(
         self, meta: ClusterMetadata, blocks: Sequence[BlockId], deadline: float

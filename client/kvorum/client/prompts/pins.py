@@ -69,7 +69,6 @@ class PinnedPrefixes:
 
         Returns:
             The number of tokens pinned. After a failure it is 0, and the former prefix stays.
-            With host nodes, its `single_copy` counts the tokens that no member has on disk.
         """
         entry = _entry_name(check_name(name, "name"), owner)
         lifetime_s = math.inf if ttl_s is None else check_duration(ttl_s, "ttl_s")
@@ -82,12 +81,7 @@ class PinnedPrefixes:
                 _LOG.warning("prefix is not fully stored, check prefill and extras: name=%s", name)
                 return Pinned(0)
             self.hold(entry, keys, time.time() + lifetime_s)
-            size = self.chains.block_tokens
-            single_tokens = size * sum(stat.single_copy for stat in self.chains.stat(keys))
-            if single_tokens:
-                message = "the members have not taken a pin yet: name=%s tokens=%d"
-                _LOG.warning(message, name, single_tokens)
-            return Pinned(len(keys) * size, single_tokens)
+            return Pinned(len(keys) * self.chains.block_tokens)
         return Pinned(0)
 
     def hold(

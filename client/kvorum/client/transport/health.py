@@ -12,6 +12,7 @@ from typing import Final
 
 from kvorum.client.config.settings import ClientSettings
 from kvorum.client.monitoring.stats import ClientStats
+from kvorum.core import error_fields
 from kvorum.core.errors import (
     DeadlineError,
     DrainingError,
@@ -187,7 +188,9 @@ class HealthTracker:
         """Record a failed call. Most errors that a node sends prove that it is alive."""
         node = self.of(name)
         self._stats.errors[type(error).__name__] += 1
-        if isinstance(error, UnavailableError | IncarnationError):
+        if error.field == error_fields.PIN:  # the host node works, and must keep serving hits
+            node.breaker.record_success()
+        elif isinstance(error, UnavailableError | IncarnationError):
             if node.breaker.healthy:
                 self.on_unreachable()
             allowed = node.breaker.allows

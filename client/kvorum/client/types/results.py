@@ -327,7 +327,7 @@ class BlockStat:
         zones: zones that hold it, nearest first.
         version: its version on the strong tier; 0 on the eventual tier.
         staleness_s: upper bound on staleness in seconds; 0.0 unless the consistency is "replica".
-        single_copy: whether it is pinned on a host node, and no member has the pin on disk.
+        single_copy: whether 0.8.0 pinned it on a host node's drives, and no member has it yet.
         pin_s: seconds until its own pin ends; infinite without a TTL, and 0 without such a pin.
     """
 
@@ -529,17 +529,10 @@ class Pinned(int):
     """The result of a pin. As an integer, it is the number of blocks or tokens pinned.
 
     Attributes:
-        single_copy: how many of those are only on host nodes, because the members are full or
-            down, or still copy or write them. The host keeps offering them.
+        single_copy: always 0, because a pin is on a member's disk or else refused.
     """
 
-    single_copy: int
-
-    def __new__(cls, count: int, single_copy: int = 0) -> Self:
-        """Return `count` with `single_copy` as an attribute."""
-        pinned = super().__new__(cls, count)
-        pinned.single_copy = single_copy
-        return pinned
+    single_copy: int = 0
 
 
 class Deletion(int):

@@ -13,6 +13,7 @@ import time
 from collections.abc import Collection, Sequence
 from typing import Final, NoReturn
 
+from kvorum.core import error_fields
 from kvorum.core.errors import (
     DeadlineError,
     KvorumError,
@@ -35,7 +36,6 @@ from kvorum.v1 import host_pb2
 
 _LOG: Final = logging.getLogger(__name__)
 
-_FIELD: Final = "pin"
 _RETRY_S: Final = 0.1
 _LEASE_S: Final = 1.0
 """Short, because the last lease of a pin's blocks outlasts the call."""
@@ -112,18 +112,21 @@ class PinHandoff:
             _raise_if_refused(unwritten - outranked, offered)
             if not has_progressed:
                 if leasing.done():
-                    raise UnavailableError("a block was lost before it was pinned", field=_FIELD)
+                    raise UnavailableError(
+                        "a block was lost before it was pinned", field=error_fields.PIN
+                    )
                 await asyncio.sleep(_RETRY_S)
         if unwritten:
             raise DeadlineError(
                 f"timed out: the members have not written {len(unwritten)} pinned blocks",
-                field=_FIELD,
+                field=error_fields.PIN,
                 hint="check the members' disks, or allow the call more time",
             )
 
     async def _keep_leased(self, record: NamespaceRecord, keys: tuple[bytes, ...]) -> None:
-        """Keep blocks from eviction while the members copy them; return once one is absent."""
+        """Keep this host's blocks from eviction while members copy them; return if one is lost."""
         touch = Touch(record.id, record.fingerprint.digest(), keys, round(1000 * _LEASE_S))
+        absent_at_first = None
         while True:
             # Most pins end before this, and their blocks are too recently used to be evicted.
             await asyncio.sleep(_LEASE_S / 4)
@@ -131,7 +134,10 @@ class PinHandoff:
                 misses, _ = await self._driver.apply(touch)
             except KvorumError:  # the namespace was deleted, or the host no longer serves it
                 return
-            if any(miss is not None for miss in misses):
+            absent = sum(miss is not None for miss in misses)
+            if absent_at_first is None:  # the members have those
+                absent_at_first = absent
+            elif absent > absent_at_first:
                 return
 
     async def _offer(
@@ -183,4 +189,4 @@ def _raise_if_refused(unwritten: Collection[bytes], offered: Offered) -> None:
             if isinstance(error, OverloadedError):
                 raise error
         # Passed on as it is, a member's error would look like a failure of this host.
-        raise UnavailableError(f"no member can write the pin: {errors[0]}", field=_FIELD)
+        raise UnavailableError(f"no member can write the pin: {errors[0]}", field=error_fields.PIN)

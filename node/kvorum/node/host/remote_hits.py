@@ -20,7 +20,7 @@ from kvorum.node.engine.events.blocks import Lookup
 from kvorum.node.host.member_blocks import Held, MemberBlocks
 from kvorum.node.runtime.driver import EngineClient
 from kvorum.placement.hosts.changes import Follower
-from kvorum.v1 import cache_pb2, edge_pb2, host_pb2
+from kvorum.v1 import cache_pb2, common_pb2, edge_pb2, host_pb2
 
 _ROUNDS_MAX: Final = 16
 """Holders that one lookup of a prompt asks."""
@@ -118,7 +118,7 @@ class RemoteHits(RemoteBlocks):
     async def add_members(
         self,
         record: NamespaceRecord,
-        request: cache_pb2.StatRequest,
+        blocks: Sequence[common_pb2.BlockRef],
         stats: Sequence[cache_pb2.BlockStat],
     ) -> set[bytes]:
         """Add the members' blocks and pins to this host's `stats`.
@@ -126,11 +126,11 @@ class RemoteHits(RemoteBlocks):
         Returns:
             The keys that all replicas which respond have pinned.
         """
-        slots = {block.key: block.slot for block in request.blocks}
+        slots = {block.key: block.slot for block in blocks}
         after_change = self._changes.last_change(record.id, slots)
         answers = await self._members.describe(record, slots, after_change)
         for answer in answers:
-            for block, stat in zip(request.blocks, stats, strict=True):
+            for block, stat in zip(blocks, stats, strict=True):
                 other = answer.stats.get(block.key)
                 if other is None or other.miss:
                     continue

@@ -20,7 +20,7 @@ from kvorum.node.control.holders.remote_blocks import FoundRun
 from kvorum.node.control.rpc.context import ReadContext
 from kvorum.node.control.rpc.interceptor import Context, remaining_s
 from kvorum.node.control.rpc.proto_conversion import check_lease, miss_value
-from kvorum.node.engine.events.base import NamespaceId
+from kvorum.node.engine.events.base import Miss, NamespaceId, NamespaceRecord
 from kvorum.node.engine.events.cluster import PINS_MAX, PinMark, StampPins
 from kvorum.node.host.pins import PinHandoff
 from kvorum.node.host.read_ahead import ReadAhead
@@ -92,13 +92,12 @@ class HostBlocks(EventualBlocks):
         record = self._driver.namespace(self._namespace(request, context))
         if request.namespace.fingerprint_digest != record.fingerprint.digest():
             return response
-        pinned_here = {
-            x.key for x, stat in zip(request.blocks, response.stats, strict=True) if stat.pinned
-        }
+        own = zip(request.blocks, response.stats, strict=True)
+        pinned_here = {block.key for block, stat in own if stat.pinned}
         held: set[bytes] = set()
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(remaining_s() / 2):
-                held = await self._remote.add_members(record, request, response.stats)
+                held = await self._remote.add_members(record, request.blocks, response.stats)
         absent = [at for at, stat in enumerate(response.stats) if stat.miss]
         search = self._remote.find_each(record, [request.blocks[at].key for at in absent], 0)
         runs, _ = await _in_time(search, context)
@@ -124,14 +123,32 @@ class HostBlocks(EventualBlocks):
         record = self._driver.namespace(self._blocks_of(request, context))
         check_digest(request.namespace.fingerprint_digest, record)
         deadline_s = time.monotonic() + _PIN_SHARE * remaining_s()
-        await self._copy_absent(record.id, request.blocks, to_pin=True)
-        keys = tuple(block.key for block in request.blocks)
-        found = await self._driver.apply(StampPins(record.id, keys, request.ttl_ms))
+        found = await self._marks(record, request)
+        if not all(isinstance(one, PinMark) for one in found):  # other hosts may have the rest
+            await self._copy_absent(record.id, request.blocks, to_pin=True)
+            found = await self._marks(record, request)
         marks = [one for one in found if isinstance(one, PinMark)]
         for start in range(0, len(marks), PINS_MAX):
             await self._pins.write(record, marks[start : start + PINS_MAX], deadline_s)
         misses = [miss_value(None if isinstance(one, PinMark) else one) for one in found]
         return cache_pb2.PinResponse(answerer=self._node.lifecycle.answerer(), misses=misses)
+
+    async def _marks(
+        self, record: NamespaceRecord, request: cache_pb2.PinRequest
+    ) -> list[PinMark | Miss]:
+        """Return a mark for each block that this host or a member has, and the others' misses."""
+        keys = tuple(block.key for block in request.blocks)
+        clock, found = await self._driver.apply(StampPins(record.id, keys, request.ttl_ms))
+        absent = [at for at, one in enumerate(found) if isinstance(one, Miss)]
+        # A renewal must not bring a long prefix back from the members' disks.
+        stats = [cache_pb2.BlockStat(miss=common_pb2.MISS_REASON_NEVER_STORED) for _ in absent]
+        blocks = [request.blocks[at] for at in absent]
+        await self._remote.add_members(record, blocks, stats)
+        for at, block, stat in zip(absent, blocks, stats, strict=True):
+            if not stat.miss:
+                size_bytes = stat.size_bytes
+                found[at] = PinMark(block.key, block.slot, clock, True, size_bytes, request.ttl_ms)
+        return found
 
     async def Describe(
         self, request: host_pb2.DescribeRequest, context: Context

@@ -67,7 +67,7 @@ HOST_METRICS: Final[tuple[Metric[cluster_pb2.GetNodeStatusResponse], ...]] = (
     _metric("stale_locations_total", "Requests to a holder that found nothing.", "stale_locations"),
     _metric(
         "single_pins",
-        "Blocks that 0.8.0 pinned on its drives, and that no member has taken yet.",
+        "Blocks that 0.8.0 pinned here, and no member has yet.",
         "single_pins",
     ),
     Metric(

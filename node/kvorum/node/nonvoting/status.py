@@ -13,7 +13,7 @@ from kvorum.core.errors import UnavailableError
 from kvorum.node.control.certificates import NodeCertificates
 from kvorum.node.control.cluster.control_view import ControlView
 from kvorum.node.control.data_launcher import DataProcessHandle
-from kvorum.node.control.health.checks import Checks
+from kvorum.node.control.health.checks import DATA_SILENCE_S_MAX, Checks
 from kvorum.node.control.health.resources import Resources
 from kvorum.node.control.reporting.load import LoadMeter
 from kvorum.node.control.reporting.scrape import scrape
@@ -69,6 +69,27 @@ class BaseStatus(abc.ABC):
     def _startup_steps(self) -> Mapping[str, bool]:
         """Return whether each reason applies for which it serves, but is not ready yet."""
         return {}
+
+    @abc.abstractmethod
+    def _counters(self, status: cluster_pb2.GetNodeStatusResponse) -> Mapping[str, int]:
+        """Return the counters to add to a status."""
+
+    async def refresh(self) -> None:  # noqa: B027  # optional
+        """Update what `checks` needs from the data process."""
+
+    def _not_live(self) -> tuple[str, ...]:
+        silent_s = self._driver.silent_s
+        if silent_s > DATA_SILENCE_S_MAX:
+            return (f"the data process has not responded for {silent_s:.0f} s",)
+        return ()
+
+    def not_serving(self) -> tuple[str, ...]:
+        """Return why clients should use another node."""
+        failed = {
+            self.draining_problem: self._node.lifecycle.draining,
+            **self._problems(),
+        }
+        return self._not_live() or (*filter(failed.get, failed), *self._resources.not_ready())
 
     def checks(self) -> Checks:
         """Return the health checks."""

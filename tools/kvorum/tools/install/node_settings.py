@@ -22,7 +22,6 @@ from kvorum.node.config import NodeConfig, load_config
 from kvorum.node.control import memory_budget
 from kvorum.node.engine.settings import CAPACITY_BYTES_MAX
 from kvorum.node.host.config import host_config
-from kvorum.node.tiers.cold import pin_directory
 from kvorum.node.tiers.cold.startup import check_share
 from kvorum.placement.cluster_file import ClusterFile
 from kvorum.system.free_memory import free_memory
@@ -259,17 +258,9 @@ class MachineSettings:
             arena_bytes = min(max(share_bytes, _ARENA_BYTES_MIN), _MEMBER_BYTES_MAX)
             member["memory"] = _size_text(_rounded(arena_bytes))
         arena_bytes = _arena_bytes(member)
-        member.setdefault("pinned_max", _size_text(self._pinned_bytes(arena_bytes)))
+        member.setdefault("pinned_max", _size_text(arena_bytes * 3 // 4))
         directory_bytes = min(arena_bytes, _MEMBER_BYTES_MAX) // 6
         member.setdefault("directory_max", _size_text(_rounded(max(directory_bytes, _MIB))))
-
-    def _pinned_bytes(self, arena_bytes: int) -> int:
-        """Without drives, the member's pins must also fit in its state directory."""
-        config, pinned_bytes = self.config(MEMBER), arena_bytes * 3 // 4
-        if config.cold_dirs:
-            return pinned_bytes
-        fitting_bytes = pin_directory.size_bytes(config.state_folder, pinned_bytes) * 8 // 9
-        return min(pinned_bytes, _rounded(fitting_bytes))
 
     def _check_memory(self, total_bytes: int, available_bytes: int) -> None:
         configs = [self.config(role) for role in self.values]

@@ -33,7 +33,7 @@ class PinSize(NamedTuple):
         blocks: all that it needs.
         stored: those that are present, which have `size_bytes` in one copy.
         pinned: those that are protected.
-        single_copy: see `Pinned`.
+        single_copy: see `BlockStat`.
     """
 
     blocks: int

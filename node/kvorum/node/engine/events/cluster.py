@@ -16,6 +16,7 @@ from typing import Final, NamedTuple
 from kvorum.core import limits
 from kvorum.node.engine.events.base import (
     Event,
+    Miss,
     NamespaceId,
     Replicate,
     ReplicateTombstone,  # noqa: F401  # named in a string
@@ -306,8 +307,8 @@ class GetHeldSlots(Event[bytes]):
 
 
 @dataclass(frozen=True, slots=True)
-class StampPins(Event["list[PinMark | Miss]"]):
-    """Return the marks that would pin some blocks now, for a node that passes them on."""
+class StampPins(Event[tuple[int, list[PinMark | Miss]]]):
+    """Return a timestamp, and the marks that would pin some blocks at it. It pins nothing."""
 
     namespace: NamespaceId
     keys: tuple[bytes, ...]

@@ -76,8 +76,8 @@ class AdminHandler:
                     hint="unpin blocks, or raise the quota",
                 )
 
-    def stamp_pins(self, event: StampPins) -> list[PinMark | Miss]:
-        """Return each block's mark, or the reason for which `pin` would not pin it."""
+    def stamp_pins(self, event: StampPins) -> tuple[int, list[PinMark | Miss]]:
+        """A block that `pin` would not pin gets its miss reason instead of a mark."""
         namespace, table = self._namespaces.get(event.namespace), self._rows
         check_keys(event.keys, limits.BATCH_ITEMS_MAX)
         check_range(event.ttl_ms, 0, limits.PIN_TTL_MS_MAX, "ttl_ms")
@@ -90,7 +90,7 @@ class AdminHandler:
             size_bytes = self._parts.full_bytes(table.run[row])
             return PinMark(key, table.slot[row], hlc, True, size_bytes, event.ttl_ms)
 
-        return list(map(mark, event.keys))
+        return hlc, list(map(mark, event.keys))
 
     def delete(self, event: Delete) -> tuple[int, ...]:
         """Delete blocks and their descendants within the segment."""

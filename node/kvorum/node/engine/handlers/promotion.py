@@ -249,12 +249,10 @@ class PromotionHandler:
     def _count_in_pinned_share(self, rows: list[int], sizes: list[int]) -> int:
         """Return how many leading blocks can be warmed without displacing pins; raise for none."""
         pins, room_bytes = self._rows.pins, max(-self._retention.pinned_excess_bytes, 0)
-        growth = accumulate(
-            size if pins[row] else 0 for row, size in zip(rows, sizes, strict=False)
-        )
-        if not (count := bisect_right(list(growth), room_bytes)):
+        growth = [size if pins[row] else 0 for row, size in zip(rows, sizes, strict=False)]
+        if not (count := bisect_right(list(accumulate(growth)), room_bytes)):
             raise OverloadedError(
-                f"pinned blocks fill their share of the arena: {self._retention.pinned_bytes} bytes",
+                f"pins fill their share of the arena: {self._retention.pinned_bytes} bytes",
                 field=error_fields.PINNED_MAX,
             )
         return count
