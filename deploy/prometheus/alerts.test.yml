@@ -786,21 +786,6 @@ tests:
         eval_time: 1h
         exp_samples: [{value: 1}]
 
-  - name: KvorumPinsWithOneCopy
-    interval: 1m
-    input_series:
-      - series: kvorum_host_single_pins{host="members-full"}
-        values: 0x10 16x60
-      - series: kvorum_host_single_pins{host="long-copy"}
-        values: 0x10 256 128 0x60
-    promql_expr_test:
-      - expr: count(ALERTS{alertname="KvorumPinsWithOneCopy"})
-        eval_time: 9m
-        exp_samples: []
-      - expr: count(last_over_time(ALERTS{alertname="KvorumPinsWithOneCopy", alertstate="firing"}[1h]))
-        eval_time: 1h
-        exp_samples: [{value: 1}]
-
   - name: KvorumDirectoryFull
     interval: 1m
     input_series:

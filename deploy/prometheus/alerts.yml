@@ -379,14 +379,6 @@ groups:
           summary: "{{ $value }} hosts avoid the host node {{ $labels.holder }}, because its copies are slow or fail."
           runbook_url: docs/guides/runbooks.md#kvorumhostslowholder
 
-      - alert: KvorumPinsWithOneCopy
-        expr: kvorum_host_single_pins > 0
-        for: 10m
-        labels: {severity: warning}
-        annotations:
-          summary: "{{ $value }} pinned blocks are only on the host node {{ $labels.host }}."
-          runbook_url: docs/guides/runbooks.md#kvorumpinswithonecopy
-
       - alert: KvorumDirectoryFull
         expr: max by (cluster, shard) (rate(kvorum_directory_dropped_locations_total[5m])) > 0
         for: 15m

@@ -7,6 +7,7 @@ import yaml
 
 from deploy.helm.generate import CHART
 from kvorum.cli.main import run
+from kvorum.core.parsing.values import parse_size
 from kvorum.node.config import load_config
 from kvorum.node.control.memory_budget import RESIDENT_BYTES, bound_bytes
 from tests.helm.support import NEEDS_HELM, ZONES, environment, render
@@ -77,6 +78,8 @@ def test_planned_members_hold_the_pins_within_their_limit(tokens, capsys):
     values["host"]["nodeSelector"] = {"gpu": "true"}
     objects = render(values, f"--values={CHART / 'values-host-nodes.yaml'}")
     config = load_config({}, environment(objects[f"StatefulSet/kv-kvorum-{ZONES[0]}"]))
-    in_one_zone = config.pinned_max * hosts["shards"] / plan["kv_bytes_per_token"]
+    (claim,) = objects[f"StatefulSet/kv-kvorum-{ZONES[0]}"]["spec"]["volumeClaimTemplates"]
+    volume_bytes = parse_size(claim["spec"]["resources"]["requests"]["storage"])
+    in_one_zone = 0.45 * volume_bytes * hosts["shards"] / plan["kv_bytes_per_token"]
     assert tokens <= hosts["pinned_tokens"] <= in_one_zone
     assert bound_bytes(config) + RESIDENT_BYTES <= config.memory_limit

@@ -12,8 +12,8 @@ node:
     requests:
       cpu: 1
     limits:
-      # Members hold the directory and the pinned prefixes. This pins 4.6 GiB, which is about 65,000
-      # tokens of DeepSeek-V3 or 14,000 of Llama 3 70B; see `kvorum plan --pinned-tokens`.
+      # Members hold the directory, and keep 4.6 GiB of the pinned prefixes in memory. The room for
+      # pins is 40 % of `persistence.size`; see `kvorum plan --pinned-tokens`.
       # Your own limit or request replaces it.
       memory: 12Gi
   # Every engine and every host connects to the members.

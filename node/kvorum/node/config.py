@@ -141,8 +141,9 @@ class NodeConfig:
         directory_max: memory for the locations of host nodes' blocks, 11 bytes each; 0 for as much
             as `index_max`, which a member then hardly uses. If it is set, new namespaces use
             host nodes even before the first one has started. See docs/guides/hosts.md.
-        pinned_max: arena bytes that pinned blocks may occupy; 0 for half of the arena. A member
-            without `cold_dir` also writes them to `state_dir`, on up to 45 % of its file system.
+        pinned_max: arena bytes that a member keeps for pinned blocks; 0 for half of the arena.
+            Further ones are read from its disk, which limits the pins: half of `cold_max`, or
+            without `cold_dir` up to 45 % of the file system of `state_dir`. A host keeps no pins.
         eviction: name of the eviction policy.
         compact_raw: whether the autoscaler's level 1 may compress idle blocks of namespaces whose
             codec is `raw`, the default. Turn it off so that no hit waits for decoding.

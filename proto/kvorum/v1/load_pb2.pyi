@@ -114,7 +114,7 @@ class GetLoadResponse(_message.Message):
     directory_capacity: _builtins.int
     """Locations that fit in a member's directory; 0 in a cluster without host nodes."""
     pinned_bytes_max: _builtins.int
-    """Its setting `pinned_max`, in bytes."""
+    """What its disks can hold of pins, in bytes."""
     cold_bytes: _builtins.int
     """Bytes of a host node's cold tier."""
     @_builtins.property
@@ -141,7 +141,7 @@ class GetLoadResponse(_message.Message):
 
     @_builtins.property
     def pinned_bytes(self) -> _containers.ScalarMap[_builtins.int, _builtins.int]:
-        """A member's pinned arena bytes by slot, including slots that are moving to or from it."""
+        """A member's pinned bytes by slot, including slots that are moving to or from it."""
 
     def __init__(
         self,

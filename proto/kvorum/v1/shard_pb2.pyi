@@ -716,7 +716,7 @@ class GetPinUsageResponse(_message.Message):
     LIMITS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def limits(self) -> _containers.RepeatedCompositeFieldContainer[Global___PinLimit]:
-        """Its `pinned_max`, then the quotas under which it has pins, with up to 2^18 slots in all."""
+        """Its room for pins, then the quotas under which it has pins, with up to 2^18 slots in all."""
 
     def __init__(
         self,
@@ -830,7 +830,7 @@ class FindPinsResponse(_message.Message):
     PINNED_FIELD_NUMBER: _builtins.int
     ROOM_BYTES_FIELD_NUMBER: _builtins.int
     room_bytes: _builtins.int
-    """Bytes that it can still pin in the namespace, within `pinned_max` and the quotas."""
+    """Bytes that it can still pin in the namespace, within its disks and the quotas."""
     @_builtins.property
     def pinned(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """Positions in `keys`."""

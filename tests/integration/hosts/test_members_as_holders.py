@@ -15,6 +15,7 @@ from kvorum.client import NamespacePolicy
 from kvorum.client.engines.shared.keyed import KeyedStore, Value, keyed_fingerprint
 from kvorum.client.engines.shared.settings import ConnectorSettings
 from kvorum.client.transport.rpc import namespace_ref
+from kvorum.core.errors import KvorumError
 from kvorum.core.keys import slot_of
 from kvorum.node.control.auth import credentials
 from kvorum.placement.cluster_file import ClusterFile
@@ -193,34 +194,7 @@ def test_a_pin_outlasts_an_overwrite_of_its_start_on_another_host(fleet):
         eventually(lambda: pinned_copies(fleet) == 16)
 
 
-def test_what_does_not_fit_on_the_members_stays_pinned_on_two_hosts(fleet):
-    prompt = prompt_of(400, 6)
-    with fleet.engines(0, 1) as (engine, other):
-        store(engine, prompt)
-        pinned = engine.pin(prompt.tokens)
-        assert pinned == 400
-        assert pinned.single_copy >= 144, "each of two shards has room for 128"
-        eventually(partial(pinned_on_hosts, fleet), holds=([144, 144]).__eq__)
-        eventually(lambda: not fleet.counter(0, "single_pins"))
-        assert total(fleet, "blocks") == pinned_copies(fleet) == 2 * 256
-        for client in (engine, other):
-            eventually(partial(single_copies, client, prompt), holds=(144).__eq__)
-        assert is_restored(engine, prompt)
-        assert other.unpin(prompt.tokens) == 400
-        eventually(lambda: not pinned_on_hosts(fleet))
-
-
-def pinned_on_hosts(fleet):
-    """Return the pinned blocks of each host that has any."""
-    sizes = [fleet.status(number).pinned_bytes for number in range(len(fleet.cluster.hosts))]
-    return [size // BLOCK_BYTES for size in sizes if size]
-
-
-def single_copies(client, prompt):
-    return sum(stat.single_copy for stat in client.stat(prompt.tokens))
-
-
-def test_concurrent_pins_that_exceed_the_members_room_all_succeed_and_report_that(fleet):
+def test_concurrent_pins_beyond_the_members_share_of_the_arena_are_all_written(fleet):
     prompts = [prompt_of(16, 7, number) for number in range(30)]
     with fleet.engines(0) as (engine,), ThreadPoolExecutor(15) as pool:
 
@@ -228,10 +202,9 @@ def test_concurrent_pins_that_exceed_the_members_room_all_succeed_and_report_tha
             store(engine, prompt)
             return engine.pin(prompt.tokens)
 
-        results = list(pool.map(pin, prompts))
-        assert results == [16] * 30
-        assert sum(one.single_copy for one in results) >= 480 - 256
-        eventually(lambda: all(stat.pinned for x in prompts for stat in engine.stat(x.tokens)))
+        assert list(pool.map(pin, prompts)) == [16] * 30
+        assert all(stat.pinned for x in prompts for stat in engine.stat(x.tokens))
+        eventually(lambda: sum(fleet.member_counters("cold_records")) == 2 * 30 * 16)
 
 
 def test_an_edge_serves_hosts_in_place_of_the_members(fleet):
@@ -288,27 +261,19 @@ def test_pins_and_stores_without_a_host_survive_a_zone_and_the_loss_of_all_hosts
             assert (buffer, fleet.status(1).blocks) == (value, 129)
 
 
-def test_pins_stay_on_their_host_until_the_member_is_back_and_has_room(tmp_path):
-    prompts = [prompt_of(16, 10, number) for number in range(2)]
+def test_a_pin_is_refused_while_the_member_is_down_and_the_host_keeps_serving(tmp_path):
+    prompt = prompt_of(16, 10)
     policy = NamespacePolicy(locality="host", host_lease_s=3_600)
     with (
-        new_fleet(tmp_path, ["--pinned-max=1MiB"], zones=1, hosts=1) as fleet,
+        new_fleet(tmp_path, zones=1, hosts=1) as fleet,
         fleet.engines(0, policy=policy) as (engine,),
     ):
+        store(engine, prompt)
         fleet.cluster.kill("kvorum-a-0")
-        for prompt in prompts:
-            store(engine, prompt)
-            assert engine.pin(prompt.tokens).single_copy == 16
-        fleet.cluster.restart("kvorum-a-0")
-        eventually(lambda: fleet.counter(0, "single_pins") == 16)
-        assert [engine.pin(prompt.tokens) for prompt in prompts] == [16, 16]
-        assert (pinned_copies(fleet), fleet.status(0).pinned_bytes) == (16, MIB)
-        (health,) = fleet.admin(lambda admin: admin.health("host-0"))
-        assert health.not_safe_to_stop[0].startswith("16 pinned blocks have one copy")
-        assert fleet.admin(lambda admin: admin.drain("host-0")) == 16
-        eventually(lambda: engine.unpin(prompts[0].tokens))
-        eventually(lambda: not fleet.counter(0, "single_pins"))
-        eventually(lambda: (pinned_copies(fleet), fleet.status(0).pinned_bytes) == (16, 0))
+        with pytest.raises(KvorumError):
+            engine.pin(prompt.tokens)
+        assert is_restored(engine, prompt)
+        assert not fleet.status(0).pinned_bytes
 
 
 def test_a_pinned_prefix_returns_from_the_members_drive_and_remote_store(tmp_path):

@@ -1,11 +1,13 @@
 """Pins on members without drives, while members restart and hosts come and go."""
 
 import os
+import shutil
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 
 import pytest
 
+from kvorum.client import NamespacePolicy
 from kvorum.core.errors import OverloadedError
 from tests.integration.hosts.fleet import BLOCK_BYTES, MIB, MODEL, is_restored, new_fleet, prompt_of
 from tests.integration.hosts.test_members_as_holders import pinned_copies
@@ -13,6 +15,7 @@ from tests.integration.support.prompts import store
 from tests.integration.support.settling import eventually
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
+THREE_COPIES = NamespacePolicy(replicas=3)
 
 
 def pinned_blocks(fleet, number):
@@ -103,7 +106,7 @@ def test_a_pin_that_does_not_fit_on_the_disk_is_refused_and_displaces_none(tmp_p
         store(client, kept)
         assert client.pin(kept.tokens) == 20
         store(client, too_long)
-        with pytest.raises(OverloadedError, match="no room"):
+        with pytest.raises(OverloadedError, match="cannot pin"):
             client.pin(too_long.tokens)
         assert not any(stat.pinned for stat in client.stat(too_long.tokens))
         fleet.cluster.kill("kvorum-a-0")
@@ -111,50 +114,58 @@ def test_a_pin_that_does_not_fit_on_the_disk_is_refused_and_displaces_none(tmp_p
         eventually(partial(is_restored, client, kept))
 
 
-def test_a_host_can_pin_more_than_it_keeps_if_the_members_have_room(tmp_path):
-    """The host has room for 128 pinned blocks, and the members for many more."""
-    prompts = [prompt_of(48, 2, number) for number in range(5)]
-    too_long = prompt_of(130, 3)
-    flags = ["--memory=128MiB"]
-    with (
-        new_fleet(tmp_path, flags, hosts=1, zones=1, memory_bytes=16 * MIB) as fleet,
-        fleet.engines(0) as (engine,),
-    ):
-        store(engine, too_long)
-        with pytest.raises(OverloadedError, match="cannot pin"):
-            engine.pin(too_long.tokens)
-        for prompt in prompts:
-            store(engine, prompt)
-            assert engine.pin(prompt.tokens) == 48
-            eventually(lambda: not fleet.counter(0, "single_pins"))
-        assert (pinned_copies(fleet), pinned_blocks(fleet, 0)) == (240, 0)
-
-
-def test_pins_that_the_members_have_no_room_for_have_two_hosts_while_hosts_leave(tmp_path):
-    """Each of the three members has room for 16 blocks."""
-    prompt = prompt_of(320, 4)
-    with new_fleet(tmp_path, ["--pinned-max=1MiB"], memory_bytes=128 * MIB) as fleet:
-
-        def holders(*numbers):
-            return [number for number in numbers if pinned_blocks(fleet, number) >= 272]
-
-        def reasons_not_to_stop(number):
-            (health,) = fleet.admin(lambda admin: admin.health(f"host-{number}"))
-            return health.not_safe_to_stop
-
+def test_pins_of_many_times_the_members_arena_outlast_a_kill_of_the_whole_cluster(tmp_path):
+    """The member's arena holds 256 blocks, and the host's 1,024."""
+    prompts = [prompt_of(320, 2, number) for number in range(5)]
+    with new_fleet(tmp_path, ["--memory=16MiB"], hosts=1, zones=1) as fleet:
         with fleet.engines(0) as (engine,):
-            store(engine, prompt)
-            assert engine.pin(prompt.tokens).single_copy >= 272
-        eventually(lambda: not reasons_not_to_stop(0))
-        assert len(holders(0, 1, 2)) == 2
-        fleet.cluster.kill("host-0")
-        eventually(lambda: holders(1, 2) == [1, 2])
-        eventually(lambda: fleet.admin(lambda admin: admin.drain("host-1")) == 0)
-        fleet.cluster.kill("host-1")
-        with fleet.engines(2, namespace=engine.namespace) as (engine,):
-            eventually(partial(is_restored, engine, prompt))
-        (reason,) = eventually(partial(reasons_not_to_stop, 2))
-        assert "pinned blocks have one copy" in reason
+            for prompt in prompts:
+                store(engine, prompt)
+                assert engine.pin(prompt.tokens) == 320
+            assert engine.pin(prompts[0].tokens) == 320  # only the member's disk has all of it
+        assert pinned_blocks(fleet, 0) == 0
+        nodes = ["kvorum-a-0", "host-0"]
+        for name in nodes:
+            fleet.cluster.kill(name)
+        for name in nodes:
+            fleet.cluster.restart(name)
+        with fleet.engines(0, namespace=engine.namespace) as (engine,):
+            for prompt in prompts:
+                eventually(partial(is_restored, engine, prompt))
+
+
+def test_a_member_serves_and_refills_pins_of_many_times_its_arena(tmp_path):
+    """Each arena holds 256 blocks. The second member returns with an empty disk."""
+    prompts = [prompt_of(100, 3, number) for number in range(8)]
+    with (
+        new_fleet(tmp_path, hosts=0, zones=3, memory_bytes=16 * MIB) as fleet,
+        fleet.client(namespace="spread", fingerprint=MODEL, policy=THREE_COPIES) as client,
+    ):
+        for prompt in prompts:
+            store(client, prompt)
+            assert client.pin(prompt.tokens) == 100
+        eventually(lambda: fleet.member_counters("cold_records") == [800] * 3)
+        fleet.cluster.kill("kvorum-b-0")
+        (directory,) = (x for x in tmp_path.rglob("pinned_blocks") if "kvorum-b-0" in str(x))
+        shutil.rmtree(directory)
+        fleet.cluster.restart("kvorum-b-0")
+        eventually(lambda: fleet.member_counters("cold_records") == [800] * 3)
+        for prompt in prompts:
+            assert is_restored(client, prompt)
+
+
+def test_a_pin_through_a_host_is_refused_if_no_member_has_room(tmp_path):
+    kept, too_long = prompt_of(20, 4), prompt_of(200, 5)
+    flags = [f"--cold-dir={tmp_path}/drive", "--cold-max=8MiB"]
+    with new_fleet(tmp_path, flags, hosts=1, zones=1) as fleet, fleet.engines(0) as (engine,):
+        store(engine, kept)
+        assert engine.pin(kept.tokens) == 20
+        store(engine, too_long)
+        with pytest.raises(OverloadedError, match="a member has room for"):
+            engine.pin(too_long.tokens)
+        assert not any(stat.pinned for stat in engine.stat(too_long.tokens))
+        assert (pinned_copies(fleet), pinned_blocks(fleet, 0)) == (20, 0)
+        assert is_restored(engine, too_long)
 
 
 def test_a_hosts_first_copy_from_a_restarted_member_succeeds(tmp_path):
@@ -168,7 +179,6 @@ def test_a_hosts_first_copy_from_a_restarted_member_succeeds(tmp_path):
             with fleet.engines(0, namespace=reader.namespace) as (writer,):
                 store(writer, prompt)
                 writer.pin(prompt.tokens)
-                eventually(lambda: not fleet.counter(0, "single_pins"))
             fleet.cluster.kill("host-0")
             eventually(partial(is_restored, reader, prompt))
             assert "replica pull failed" not in (tmp_path / "host-1.log").read_text()

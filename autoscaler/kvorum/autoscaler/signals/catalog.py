@@ -112,7 +112,7 @@ SIGNALS: Final = (
     Signal(
         "pin_fill",
         "ratio",
-        "Pinned bytes over the members' `pinned_max`, in the fullest zone.",
+        "Pinned bytes over the members' room for pins, in the fullest zone.",
         "load with host nodes, and scale-in guard",
     ),
     Signal("hosts", "nodes", "Host nodes whose load reports are included."),

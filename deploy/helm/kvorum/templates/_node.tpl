@@ -168,12 +168,7 @@ echo 1000 >/proc/self/oom_score_adj || echo "cannot raise the OOM score: the ker
 {{- $_ := set $settings "state_dir" "/var/lib/kvorum/data/state" -}}
 {{- $_ := set $settings "discard_retired_state" true -}}
 {{- if include "kvorum.hasHosts" .root -}}
-{{- $pinned := div (mul $settings.memory 3) 4 -}}
-{{- if not .root.Values.node.coldTier.enabled -}}
-{{- /* Pins are written to the state's volume, which the strong tier and the logs need too. */ -}}
-{{- $pinned = min $pinned (div (mul (include "kvorum.bytes" .root.Values.node.persistence.size) 2) 5) -}}
-{{- end -}}
-{{- $_ := set $settings "pinned_max" $pinned -}}
+{{- $_ := set $settings "pinned_max" (div (mul $settings.memory 3) 4) -}}
 {{- end -}}
 {{- if include "kvorum.resp" . }}{{ $_ := set $settings "resp_port" 6379 }}{{ end -}}
 {{- $_ := set $settings "drain_s" .drain -}}

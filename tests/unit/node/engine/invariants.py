@@ -168,7 +168,14 @@ def _check_pins(engine: Engine, blocks: list[Block]) -> None:
     assert {block: pins[block.row] for block in blocks if pins[block.row]} == dict(weights)
     pinned_bytes = sum(block.arena_bytes for block in weights)
     assert engine._state.retention.pinned_bytes == pinned_bytes
-    assert pinned_bytes <= engine.settings.pinned_bytes_max
+    state = engine._state
+    full_bytes = sum(state.parts.full_bytes(state.rows.run[block.row]) for block in weights)
+    assert (state.retention.pinned_full_bytes, state.retention.pinned_blocks) == (
+        full_bytes,
+        len(weights),
+    )
+    if state.retention.pin_disk_bytes is None:
+        assert pinned_bytes <= engine.settings.pinned_bytes_max
 
 
 def _check_candidates(engine: Engine, blocks: list[Block]) -> None:

@@ -22,6 +22,7 @@ def helm_values(workload: Workload, site: Site, option: Option) -> dict[str, Any
         return values | {"node": _own_node(site, option)}
     members = members_for(workload, site, max(option.arena_bytes, option.disk_bytes))
     member = _pod(members.cpus, members.memory_bytes)
+    member["persistence"] = {"size": quantity(members.volume_bytes)}
     member["settings"] = {
         "memory": quantity(members.arena_bytes),
         "pinned_max": quantity(members.pinned_bytes),

@@ -51,7 +51,13 @@ _PINNED_SHARE: Final = 0.75
 """Of a member's arena, as in the chart."""
 _PIN_OVERHEAD: Final = 1.05
 """An allowance for the rounding of allocations."""
-_PINNED_BYTES_PER_SHARD: Final = 64 * _GIB
+_PINNED_BYTES_PER_SHARD: Final = 512 * _GIB
+_ARENA_BYTES_MAX: Final = 4 * _GIB
+"""Further pins are read from the disk."""
+_VOLUME_BYTES_MIN: Final = 20 * _GIB
+"""The chart's default."""
+_VOLUME_PINNED_SHARE: Final = 0.4
+"""What a member's state volume holds of pins, beside the strong tier, the logs and free files."""
 _SHARD_SKEW: Final = 1.5
 _SKEW_TOKENS: Final = 6 * limits.SEGMENT_TOKENS
 """Segments are hashed to shards, so one gets up to `_SHARD_SKEW` times its share, plus these."""
@@ -69,6 +75,7 @@ class Members(NamedTuple):
     directory_bytes: int
     arena_bytes: int
     pinned_bytes: int
+    volume_bytes: int
     pinned_tokens: int
     """That fit on all of them together."""
 
@@ -92,9 +99,11 @@ def members_for(workload: Workload, site: Site, cached_bytes: int) -> Members:
         site.pinned_tokens, _SHARD_SKEW * site.pinned_tokens / shards + _SKEW_TOKENS
     )
     steps = math.ceil(wanted_tokens * token_bytes / _PINNED_SHARE / _ARENA_STEP_BYTES)
-    arena_bytes = min(max(steps, 1) * _ARENA_STEP_BYTES, CAPACITY_BYTES_MAX)
+    arena_bytes = min(max(steps, 1) * _ARENA_STEP_BYTES, _ARENA_BYTES_MAX)
     pinned_bytes = round(_PINNED_SHARE * arena_bytes)
-    held_tokens = pinned_bytes / token_bytes
+    volume_gib = math.ceil(wanted_tokens * token_bytes / _VOLUME_PINNED_SHARE / _GIB)
+    volume_bytes = max(volume_gib * _GIB, _VOLUME_BYTES_MIN)
+    held_tokens = _VOLUME_PINNED_SHARE * volume_bytes / token_bytes
     # The index and the page tables take 17/256 of the arena.
     memory_gib = round((_MEMBER_BYTES + directory_bytes + arena_bytes * 273 / 256) / _GIB)
     return Members(
@@ -104,6 +113,7 @@ def members_for(workload: Workload, site: Site, cached_bytes: int) -> Members:
         directory_bytes=directory_bytes,
         arena_bytes=arena_bytes,
         pinned_bytes=pinned_bytes,
+        volume_bytes=volume_bytes,
         pinned_tokens=round(max(held_tokens, (held_tokens - _SKEW_TOKENS) * shards / _SHARD_SKEW)),
     )
 

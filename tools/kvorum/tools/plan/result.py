@@ -143,8 +143,6 @@ def _obstacles(workload: Workload, site: Site, choices: dict[str, Option]) -> li
     found = []
     if GPU_HOSTS not in choices:
         found.append("On the GPU hosts, Kvorum needs spare memory; see --host-memory.")
-    elif (fitting := choices[GPU_HOSTS].pinned_tokens) < site.pinned_tokens:
-        found.append(f"The members of host nodes can pin only {fitting:,} tokens; see --shards.")
     for name, place in ((GPU_HOSTS, "On the GPU hosts"), (OWN_NODES, "On its own nodes")):
         if name in choices and (obstacle := _obstacle(workload, site, choices[name])):
             found.append(f"{place}, {obstacle}")

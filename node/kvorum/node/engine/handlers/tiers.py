@@ -24,7 +24,8 @@ from kvorum.node.engine.events.tiers import (
 )
 from kvorum.node.engine.handlers.reads import ReadHandler
 from kvorum.node.engine.index.namespaces import Namespace
-from kvorum.node.engine.index.table import COLD, HAS_COPY, LIVE, PARKED, RECODED
+from kvorum.node.engine.index.pins import WAITING_MS
+from kvorum.node.engine.index.table import COLD, HAS_COPY, LIVE, PARKED, REACHABLE, RECODED
 from kvorum.node.engine.state import State
 from kvorum.node.engine.tiers.write_order import WriteOrder
 
@@ -144,6 +145,10 @@ class ColdTierHandler:
         table = self._rows
         has_copy = table.all_flags & (LIVE | HAS_COPY) == LIVE | HAS_COPY
         rows = np.flatnonzero(has_copy & (table.all_pins == 0))
+        orphaned_ms = self._store.orphaned_ms
+        if orphaned_ms is not None and self._clock.now_ms < orphaned_ms + WAITING_MS:
+            # Their pins return with the block that was overwritten, and this is their only copy.
+            rows = rows[table.all_flags[rows] & (COLD | REACHABLE) != COLD]
         return list(map(self._copies.handle, rows[: event.blocks_max].tolist()))
 
     def mark_in_use(self, event: MarkInUse) -> list[tuple[NamespaceId, bytes, int]]:

@@ -67,6 +67,7 @@ class BlockStore:
         expiry: when to check each block's TTL.
         draining_bytes: arena bytes of dropped or replaced payloads that are still being read.
         index_bytes: index memory of the stored parts.
+        orphaned_ms: when `drop_alone` last unpinned blocks; None for never.
         unread: the rows that `UnreadBlocks` holds, which `Evictor.spill` leaves in memory.
     """
 
@@ -93,6 +94,7 @@ class BlockStore:
         self._drains: dict[int, _Drain] = {}
         self.copies = ColdCopies(context)
         self.unread: Collection[int] = ()
+        self.orphaned_ms: int | None = None
         self.blocks = 0
         self.draining_bytes = 0
         self.index_bytes = 0
@@ -308,6 +310,8 @@ class BlockStore:
     def drop_alone(self, namespace: Namespace, row: int, reason: Miss) -> None:
         """Drop a block that will be copied again. Its descendants wait for it as orphans."""
         descendants = self.untrack_subtree(row)[1:]
+        if self.rows.pins[row]:
+            self.orphaned_ms = self._clock.now_ms
         for one in reversed(descendants):
             # An unreachable block cannot be used, so it must not stay pinned.
             self._retention.unpin(one)

@@ -16,6 +16,7 @@ from kvorum.node.data.host.engine import ApplyHostChange
 from kvorum.node.data.tombstone_log import TTL_SLOT, TombstoneLog
 from kvorum.node.engine.events.base import Condition, NamespaceRecord, Policy
 from kvorum.node.engine.events.blocks import ApplyNamespace, Pin, Stat, Touch
+from kvorum.node.engine.events.cluster import StampPins
 from kvorum.node.ipc.change_messages import BeginRestore
 from kvorum.node.ipc.host_messages import ApplyHostChanges, LoadProgress, ReadUnlogged
 from kvorum.node.ipc.mirror_messages import SetLease
@@ -195,7 +196,7 @@ def assert_serves_nothing(host):
         lambda: host.blocks.ask(0),
         lambda: host.blocks.put(20),
         lambda: driver.apply(Touch(SPACE, DIGEST, keys, 0)),
-        lambda: driver.apply(Pin(SPACE, DIGEST, keys, True)),
+        lambda: driver.apply(StampPins(SPACE, keys, 0)),
         host.present,
     )
     for request in requests:

@@ -75,7 +75,7 @@ class Node:
         if isinstance(grant := self.fake.driver.apply(BeginReplica(copy)), ReplicaGrant):
             self.fake.driver.apply(CommitReplica(grant.id))
 
-    async def GetPinUsage(self, request, **_):
+    async def GetPinUsage(self, _request, **_):
         return await pin_usage(self.driver, self.tenant_quotas)
 
     async def FindPins(self, request, **_):
@@ -125,7 +125,9 @@ class Cluster:
 async def test_a_plan_is_refused_with_the_sizes_unless_all_pins_fit():
     await Cluster(5).check()
     sizes = rf"a0 would hold {5 * PAGE} bytes \({PAGE} bytes of its own and {4 * PAGE} bytes"
-    with pytest.raises(InvalidArgumentError, match=rf"{sizes} .* pinned_max is {4 * PAGE} bytes"):
+    with pytest.raises(
+        InvalidArgumentError, match=rf"{sizes} .* its room for pins is {4 * PAGE} bytes"
+    ):
         await Cluster(4).check()
 
 
