@@ -690,9 +690,6 @@ class GetPinUsageRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     CONTEXT_FIELD_NUMBER: _builtins.int
-    WITH_DRIVES_FIELD_NUMBER: _builtins.int
-    with_drives: _builtins.bool
-    """Also count pinned blocks that are only on a drive: a copy of them arrives in the arena."""
     @_builtins.property
     def context(self) -> _common_pb2.RequestContext:
         """Caller metadata."""
@@ -701,11 +698,10 @@ class GetPinUsageRequest(_message.Message):
         self,
         *,
         context: _common_pb2.RequestContext | None = ...,
-        with_drives: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["context", b"context"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["context", b"context", "with_drives", b"with_drives"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["context", b"context"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -720,7 +716,7 @@ class GetPinUsageResponse(_message.Message):
     LIMITS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def limits(self) -> _containers.RepeatedCompositeFieldContainer[Global___PinLimit]:
-        """Its `pinned_max`, then the quotas under which it has pins, with up to 2^18 slots in all."""
+        """Its room for pins, then the quotas under which it has pins, with up to 2^18 slots in all."""
 
     def __init__(
         self,
@@ -834,7 +830,7 @@ class FindPinsResponse(_message.Message):
     PINNED_FIELD_NUMBER: _builtins.int
     ROOM_BYTES_FIELD_NUMBER: _builtins.int
     room_bytes: _builtins.int
-    """Bytes that it can still pin in the namespace, within `pinned_max` and the quotas."""
+    """Bytes that it can still pin in the namespace, within its disks and the quotas."""
     @_builtins.property
     def pinned(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """Positions in `keys`."""

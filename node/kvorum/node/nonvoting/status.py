@@ -70,10 +70,6 @@ class BaseStatus(abc.ABC):
         """Return whether each reason applies for which it serves, but is not ready yet."""
         return {}
 
-    def _not_safe_to_stop(self) -> tuple[str, ...]:
-        """Return a sentence for each thing that a stop would lose."""
-        return ()
-
     @abc.abstractmethod
     def _counters(self, status: cluster_pb2.GetNodeStatusResponse) -> Mapping[str, int]:
         """Return the counters to add to a status."""
@@ -99,7 +95,7 @@ class BaseStatus(abc.ABC):
         """Return the health checks."""
         steps = self._startup_steps()
         not_ready = self.not_serving() or (*filter(steps.get, steps),)
-        return Checks(self._not_live(), not_ready, self._not_safe_to_stop())
+        return Checks(self._not_live(), not_ready, ())
 
     async def fresh_checks(self) -> Checks:
         """Return `checks`, which is never cached."""

@@ -16,6 +16,7 @@ from typing import Final, NamedTuple
 from kvorum.core import limits
 from kvorum.node.engine.events.base import (
     Event,
+    Miss,
     NamespaceId,
     Replicate,
     ReplicateTombstone,  # noqa: F401  # named in a string
@@ -182,7 +183,7 @@ class PinMark(NamedTuple):
     """A pin or unpin at HLC timestamp `clock`.
 
     Attributes:
-        size_bytes: a pinned block's arena memory.
+        size_bytes: what a pinned block takes in an arena.
         ttl_ms: time until a pin expires; 0 for never.
     """
 
@@ -306,11 +307,19 @@ class GetHeldSlots(Event[bytes]):
 
 
 @dataclass(frozen=True, slots=True)
-class GetPinCost(Event["tuple[int, int]"]):
-    """Return how much of `pinned_max` a pin of the present blocks would take, and what is free."""
+class StampPins(Event[tuple[int, list[PinMark | Miss]]]):
+    """Return a timestamp, and the marks that would pin some blocks at it. It pins nothing."""
 
     namespace: NamespaceId
     keys: tuple[bytes, ...]
+    ttl_ms: int
+
+
+@dataclass(frozen=True, slots=True)
+class SetPinDisk(Event[None]):
+    """Set what a member's disks can hold of pins, which replaces `pinned_bytes_max` as limit."""
+
+    capacity_bytes: int
 
 
 @dataclass(frozen=True, slots=True)

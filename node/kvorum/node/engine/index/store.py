@@ -67,6 +67,7 @@ class BlockStore:
         expiry: when to check each block's TTL.
         draining_bytes: arena bytes of dropped or replaced payloads that are still being read.
         index_bytes: index memory of the stored parts.
+        orphaned_ms: when `drop_alone` last unpinned blocks; None for never.
         unread: the rows that `UnreadBlocks` holds, which `Evictor.spill` leaves in memory.
     """
 
@@ -93,6 +94,7 @@ class BlockStore:
         self._drains: dict[int, _Drain] = {}
         self.copies = ColdCopies(context)
         self.unread: Collection[int] = ()
+        self.orphaned_ms: int | None = None
         self.blocks = 0
         self.draining_bytes = 0
         self.index_bytes = 0
@@ -208,7 +210,7 @@ class BlockStore:
             rows.flags[row] |= RECODED
         growth = parts.arena_bytes(new) - parts.arena_bytes(old)
         self._namespaces.numbered(rows.ns_id[row]).add_used(growth)
-        self._retention.grow(row, growth)
+        self._retention.replace_runs(row, old, new)
         self.index_bytes += parts.index_bytes(new) - parts.index_bytes(old)
         self._free(self._leave_to_readers([row], [old]))
 
@@ -308,6 +310,8 @@ class BlockStore:
     def drop_alone(self, namespace: Namespace, row: int, reason: Miss) -> None:
         """Drop a block that will be copied again. Its descendants wait for it as orphans."""
         descendants = self.untrack_subtree(row)[1:]
+        if self.rows.pins[row]:
+            self.orphaned_ms = self._clock.now_ms
         for one in reversed(descendants):
             # An unreachable block cannot be used, so it must not stay pinned.
             self._retention.unpin(one)
