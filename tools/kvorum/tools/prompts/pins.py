@@ -173,7 +173,7 @@ def list_pins(
     if namespace is None and tables:
         with connection.existing(tables[0]) as client:
             names = sorted(ChainOps(client).run(registered_namespaces))
-    pins = []
+    pins: list[PinInfo] = []
     for name in names:
         with connection.existing(name) as client:
             pins += _pins_of(client, store, is_selected)

@@ -16,6 +16,7 @@ from functools import partial
 from typing import Any, Final, NamedTuple, Protocol, TypeVar
 
 import msgspec
+from google.protobuf.message import Message
 
 from kvorum.client.cluster.attempts import first_success
 from kvorum.client.config.policy import Consistency, NamespacePolicy, Tier
@@ -216,7 +217,7 @@ async def _create(store: str, driver: AsyncDriver) -> None:
         await _on_control_group(driver, "CreateNamespace", request)
 
 
-async def _on_control_group(driver: AsyncDriver, method: str, request: object) -> Any:  # noqa: ANN401  # the method's response
+async def _on_control_group(driver: AsyncDriver, method: str, request: Message) -> Any:  # noqa: ANN401  # the method's response
     """Call a method of `NamespaceService` that may be repeated, on the first member to respond."""
     meta, _ = await driver.begin()
     rpc, timeout_s = driver.rpc, driver.call_deadline_s
