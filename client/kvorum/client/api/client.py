@@ -69,8 +69,9 @@ class AsyncClient:
         token: the tenant's token, or the `Path` of a file with it, which is read again when it
             changes. Without `tls` it is sent to loopback addresses only.
         tls: certificates; None for plain text.
-        policy: policy of the namespace if this client creates it. If it is not given, a namespace
-            with a tensor layout gets the locality "auto".
+        policy: policy of the namespace. An existing one that contradicts it does not open, and
+            `connect` and `with` raise. If it is not given, any existing namespace opens, and a new
+            one with a tensor layout gets the locality "auto".
         create: whether to create the namespace if it does not exist. If it is deleted later, it
             reads as empty until a store or `connect` creates it again.
         part: which part of each block this client reads and writes, from 0.
@@ -169,7 +170,7 @@ class AsyncClient:
 
         Raises:
             NamespaceNotFoundError: the namespace does not exist and `create` is False.
-            NamespaceConflictError: it exists with another fingerprint.
+            NamespaceConflictError: it exists with another fingerprint or policy.
             UnauthenticatedError: the token is invalid.
             PermissionDeniedError: the tenant may not use the namespace.
             ProtocolVersionError: the cluster uses an incompatible protocol version.

@@ -17,7 +17,8 @@ from typing import Final, NamedTuple
 
 from kvorum.client.cluster.attempts import first_success, successes
 from kvorum.client.cluster.home import HomeFinder
-from kvorum.client.config.policy import Locality, NamespacePolicy, StatedPolicy, Tier, locality_of
+from kvorum.client.cluster.policy_check import PolicyCheck
+from kvorum.client.config.policy import Locality, NamespacePolicy, Tier, locality_of
 from kvorum.client.config.settings import ClientSettings
 from kvorum.client.transport.rpc import RpcClient
 from kvorum.client.types.metadata import (
@@ -257,7 +258,7 @@ class Bootstrap:
         self._checked_locality: Locality | None = None
         self._warned_of_zone = False
         self._placement_problem = ""
-        self._policy_warnings: list[str] = []
+        self._policy_check = PolicyCheck(target.policy)
         self._found: _FoundMap | None = None
         self._older_since = math.inf
 
@@ -300,17 +301,14 @@ class Bootstrap:
             _LOG.warning("unknown zone, so no replica is preferred: zone=%s zones=%s", zone, zones)
 
     def _check_placement(self, namespace: namespace_pb2.Namespace, cluster_map: ClusterMap) -> None:
-        """Warn if bytes will cross zones that the operator or the caller wants to keep in one."""
+        """Warn if bytes will cross zones that the operator wants to keep in one."""
         problem = ""
         if namespace.zone_only and self._target.zone not in cluster_map.zones:
             problem = "the client has none of the cluster's zones"
-        elif self._target.policy.locality is Locality.LOCAL and not namespace.policy.local:
-            problem = "the namespace has another locality; see `kvorum namespace update`"
         crossed = "zones"
         target = self._target
         has_hosts = namespace.cluster_has_hosts or self.homes.expects_node
         wants_host = target.lets_cluster_choose and has_hosts
-        wants_host |= target.policy.locality is Locality.HOST
         if wants_host and not (namespace.policy.on_hosts or is_strong(namespace.policy)):
             crossed = "the network"
             problem = "it does not use host nodes; see `kvorum namespace update --locality host`"
@@ -333,35 +331,21 @@ class Bootstrap:
             for warning in locality_warnings(one, locality):
                 _LOG.warning("%s: namespace=%s", warning, namespace.name)
 
-    def _check_policy(self, namespace: namespace_pb2.Namespace) -> None:
-        """Warn about stated options that the namespace contradicts or lacks, once each."""
-        policy = self._target.policy
-        if not isinstance(policy, StatedPolicy):
-            return
-        name, actual = namespace.name, namespace.policy
-        warnings = [f"option ignored: namespace={name}: {x}" for x in policy.compare(namespace)]
-        if is_strong(actual) and not (actual.ttl_ms or actual.quota_bytes):
-            warnings.append(f"the strong tier will fill up: namespace={name} has no TTL or quota")
-        for text in warnings:
-            if text not in self._policy_warnings:
-                _LOG.warning("%s; see `kvorum namespace update`", text)
-        self._policy_warnings = warnings
-
     async def find(self, known: ClusterMetadata | None) -> ClusterMetadata:
         """Fetch fresh metadata; `known` adds its members to the nodes that are queried.
 
         Raises:
-            NamespaceConflictError: the namespace has another fingerprint, or not the stated tier.
+            NamespaceConflictError: the namespace has another fingerprint or policy.
         """
         cluster_map, map_digest, incarnation = await self._find_map(known)
         self._check_zone(cluster_map)
-        namespace = await self._open_namespace(cluster_map, map_digest)
+        namespace = await self._open_namespace(cluster_map, map_digest, incarnation)
         self.should_create = False
         fingerprint = self._target.fingerprint
         if namespace.fingerprint.adapter == fingerprint.alias().adapter:
             fingerprint = fingerprint.alias()
         check_namespace(namespace, fingerprint)
-        self._check_policy(namespace)
+        self._policy_check.accept(namespace, incarnation)
         self._check_placement(namespace, cluster_map)
         self._check_settings(namespace)
         home = None
@@ -384,12 +368,13 @@ class Bootstrap:
             local=namespace.policy.local,
             zone_only=namespace.zone_only and self._target.zone in cluster_map.zones,
             cluster_incarnation=incarnation,
+            has_size_limit=bool(namespace.policy.ttl_ms or namespace.policy.quota_bytes),
             home=home,
             has_idle_ttl=namespace.policy.idle_ttl_ms > 0,
         )
 
     async def _open_namespace(
-        self, cluster_map: ClusterMap, map_digest: bytes
+        self, cluster_map: ClusterMap, map_digest: bytes, incarnation: int
     ) -> namespace_pb2.Namespace:
         """Get the namespace, creating it if it is missing and `should_create` is set."""
         zone = self._target.zone
@@ -402,9 +387,10 @@ class Bootstrap:
         try:
             found = await first_success(attempts, _STAGGER_S)
             fingerprint = self._target.fingerprint
-            if found.fingerprint in map(fingerprint_message, (fingerprint, fingerprint.alias())):
+            ours = map(fingerprint_message, (fingerprint, fingerprint.alias()))
+            if found.fingerprint in ours and not self._policy_check.conflict(found, incarnation):
                 return found
-            get.linearizable = True  # that may be an earlier creation
+            get.linearizable = True  # that may be an earlier creation or revision
             return await first_success(attempts, _STAGGER_S)
         except NamespaceNotFoundError:
             if not self.should_create:
@@ -424,8 +410,7 @@ class Bootstrap:
                 self._timeout_s,
             )
         except NamespaceConflictError:
-            # Another client created it first. A different policy is fine; `find` rejects a
-            # different fingerprint.
+            # Another client created it first. `find` compares the fingerprint and the policy.
             get.linearizable = True
             return await first_success(attempts, _STAGGER_S)
 

@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import enum
 import math
-from collections.abc import Iterator
-from dataclasses import dataclass
-from typing import Final, Self, TypeVar
+from dataclasses import dataclass, fields, replace
+from typing import Any, Final, Self, TypeVar
 
 from kvorum.core import limits
 from kvorum.core.config.codec_policy import CodecPolicy, codec_policy_of
 from kvorum.core.config.settings import DURATION, INTEGER, check_fields, require, setting
-from kvorum.core.errors import InvalidArgumentError, NamespaceConflictError, shown
+from kvorum.core.errors import InvalidArgumentError, shown
 from kvorum.core.validation import check_adaptive, check_at_writer
 from kvorum.v1 import common_pb2, namespace_pb2
 
@@ -50,9 +49,30 @@ _TIERS: Final = {
 }
 
 
+class _Arguments:
+    """Records which fields of a dataclass were passed, since a default value does not show that."""
+
+    __slots__ = ("stated",)
+    stated: frozenset[str]
+
+    def __new__(cls, **given: object) -> Self:
+        self = super().__new__(cls)
+        defaults = {field.name: field.default for field in fields(cls)}  # type: ignore[arg-type]  # a subclass
+        stated = frozenset(given)
+        if stated >= defaults.keys():  # a copy, as from `dataclasses.replace`
+            stated = frozenset(name for name in defaults if given[name] != defaults[name])
+        object.__setattr__(self, "stated", stated)
+        return self
+
+    def __getnewargs_ex__(self) -> tuple[tuple[()], dict[str, object]]:
+        return (), {name: getattr(self, name) for name in self.stated}
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
-class NamespacePolicy:
-    """Storage policy, applied when a namespace is created. An existing namespace keeps its own.
+class NamespacePolicy(_Arguments):
+    """Storage policy. A client creates its namespace with it, or checks an existing one against it.
+
+    Only the arguments that were passed are compared; see docs/guides/client.md.
 
     Attributes:
         replicas: zones that hold each block, 1 to 3; 0 selects two, or one in a single-zone
@@ -115,6 +135,13 @@ class NamespacePolicy:
         """Internal: whether it sets the locality, instead of leaving that to the cluster."""
         return self.locality is not None
 
+    def with_defaults(self, **defaults: Any) -> Self:  # noqa: ANN401  # those of the fields
+        """Internal: return a policy whose unstated fields have these values in a new namespace."""
+        unstated = {name: value for name, value in defaults.items() if name not in self.stated}
+        policy = replace(self, **unstated)
+        object.__setattr__(policy, "stated", self.stated)
+        return policy
+
     def to_message(self) -> namespace_pb2.NamespacePolicy:
         """Convert to the protobuf message."""
         codec = codec_policy_of(self.codec, "policy.codec")
@@ -150,49 +177,6 @@ class NamespacePolicy:
             prefer_latency=message.prefer_latency,
             host_lease_s=message.host_lease_ms / 1000,
         )
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class StatedPolicy(NamespacePolicy):
-    """Internal: a policy whose `stated` fields a client compares with an existing namespace."""
-
-    stated: tuple[str, ...] = ()
-
-    def compare(self, namespace: namespace_pb2.Namespace) -> Iterator[str]:
-        """Yield a description of each stated field that a namespace contradicts.
-
-        Raises:
-            NamespaceConflictError: it has another tier. No update can change that.
-        """
-        actual = NamespacePolicy.from_message(namespace.policy)
-        if "tier" in self.stated and actual.tier is not self.tier:
-            raise NamespaceConflictError(
-                f"{namespace.name} exists with tier {actual.tier}, not {self.tier}",
-                field="policy.tier",
-                hint="a tier cannot be changed; name another namespace, or none",
-            )
-        rounded = NamespacePolicy.from_message(self.to_message())
-        for name in self.stated:
-            ours = getattr(rounded if name.endswith("_s") else self, name)
-            theirs = getattr(actual, name)
-            if ours != theirs and not self._is_moot(name, actual):
-                yield f"{name} is {_text(ours)}, but the namespace has {_text(theirs)}"
-
-    def _is_moot(self, name: str, actual: NamespacePolicy) -> bool:
-        """Return whether a field leaves the choice to the cluster, or is met in another way."""
-        if name == "locality":
-            return self.locality is Locality.AUTO
-        if name == "replicas":  # host nodes keep one copy, and the field counts the members'
-            return self.replicas <= int(actual.locality is Locality.HOST)
-        if name == "prefer_latency":  # other localities have a warning of their own
-            return actual.locality not in (Locality.LOCAL, Locality.HOST)
-        return False
-
-
-def _text(value: object) -> str:
-    if isinstance(value, float):  # a TTL
-        return f"{value:.10g} s" if value else "none"
-    return str(value.value if isinstance(value, enum.Enum) else value).lower()
 
 
 def locality_of(message: namespace_pb2.NamespacePolicy) -> Locality:

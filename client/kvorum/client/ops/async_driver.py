@@ -22,6 +22,7 @@ from kvorum.client.buffers.destinations import part_layout
 from kvorum.client.buffers.sources import Source
 from kvorum.client.cluster.discovery import ClientTarget
 from kvorum.client.cluster.hangs import HangDetector
+from kvorum.client.cluster.policy_check import is_policy_conflict
 from kvorum.client.cluster.refresher import STALE_MAP_ERRORS, MetadataRefresher, needs_refresh
 from kvorum.client.cluster.status import node_statuses
 from kvorum.client.config.policy import Consistency
@@ -154,11 +155,18 @@ class AsyncDriver:
         return None
 
     async def start(self) -> None:
-        """Start connecting, and wait up to `connect_wait_s` for the first attempt; never raises."""
+        """Start connecting, and wait up to `connect_wait_s` for the first attempt.
+
+        Raises:
+            NamespaceConflictError: the namespace does not have the stated policy.
+        """
         deadline = time.monotonic() + self._settings.connect_wait_s
-        with contextlib.suppress(KvorumError):  # the refresher logs it and retries
+        try:
             meta = await self._refresher.get(self._settings.connect_wait_s)
             await self._connect_nodes(meta, deadline, fail_fast=True)
+        except KvorumError as error:  # the refresher logs it and retries
+            if is_policy_conflict(error):
+                raise
 
     async def connect(self, deadline: float) -> None:
         """Bootstrap, open the namespace and connect to the reachable nodes, or raise why not."""

@@ -33,6 +33,8 @@ IMAGE_BYTES_MAX: Final = 128 << 20
 """An image file."""
 VALUE_BYTES_MAX: Final = 63 << 20
 """A serialized value."""
+QUOTA_BYTES: Final = 1 << 30
+STRONG_QUOTA_BYTES: Final = 8 << 20
 _DATA_URL: Final = re.compile(rb"\s*data:[^,]{0,256}?(;base64)?,", re.IGNORECASE)
 _URL_SAFE: Final = bytes.maketrans(b"-_", b"+/")
 # JPEG, PNG, GIF, WebP, BMP, TIFF, HEIF and AVIF, JPEG 2000 and JPEG XL
@@ -83,9 +85,10 @@ class ImageFeatures:
         store: the connection to the cluster.
         encoder: identifies the model, its revision and the preprocessing.
         levels: replace or add to `DEFAULT_LEVELS`; a duration alone changes only the TTL.
-        quota_bytes: space for eventual levels on each node; applies when it is first used.
-        strong_quota_bytes: the same for strong levels. The default holds at most 60,000 values,
-            because all tenants share a shard's limit of 262,144.
+        quota_bytes: space for eventual levels on each node, as in `NamespacePolicy`. None accepts
+            any, and gives a new namespace 1 GiB.
+        strong_quota_bytes: the same for strong levels. Their default of 8 MiB holds at most 60,000
+            values, because all tenants share a shard's limit of 262,144.
 
     Raises:
         InvalidArgumentError: an argument of this or any method is malformed.
@@ -97,8 +100,8 @@ class ImageFeatures:
         encoder: str,
         *,
         levels: Mapping[str, FeatureLevel | float | timedelta] | None = None,
-        quota_bytes: int = 1 << 30,
-        strong_quota_bytes: int = 8 << 20,
+        quota_bytes: int | None = None,
+        strong_quota_bytes: int | None = None,
     ) -> None:
         if not isinstance(encoder, str) or not encoder:
             raise InvalidArgumentError(
@@ -113,9 +116,13 @@ class ImageFeatures:
                 level if isinstance(level, FeatureLevel) else FeatureLevel(level, tier)
             )
         self._tables: dict[str, Table] = {
-            name: store.table("images-strong", Tier.STRONG, quota_bytes=strong_quota_bytes)
+            name: store.table(
+                "images-strong", quota_bytes=STRONG_QUOTA_BYTES, stated_bytes=strong_quota_bytes
+            )
             if level.tier == Tier.STRONG
-            else store.table("images", Tier.EVENTUAL, quota_bytes=quota_bytes)
+            else store.table(
+                "images", Tier.EVENTUAL, quota_bytes=QUOTA_BYTES, stated_bytes=quota_bytes
+            )
             for name, level in self._levels.items()
         }
 

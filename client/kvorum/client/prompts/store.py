@@ -124,20 +124,34 @@ class PromptStore:
         self._lock = threading.Lock()
         self._threads = ThreadPoolExecutor(_THREADS_MAX, "kvorum-prompts")
 
-    def table(self, kind: str, tier: Tier | str = Tier.STRONG, *, quota_bytes: int) -> Table:
-        """Internal: return a feature's table. The tier and quota apply when it is created."""
+    def table(
+        self,
+        kind: str,
+        tier: Tier | str = Tier.STRONG,
+        *,
+        quota_bytes: int,
+        stated_bytes: int | None = None,
+    ) -> Table:
+        """Internal: return a feature's table. `stated_bytes` is a quota that the user has given.
+
+        Otherwise `quota_bytes` is that of a new namespace, and an existing one may have any.
+        """
+        key = kind
+        policy = NamespacePolicy(tier=tier).with_defaults(quota_bytes=quota_bytes)
+        if stated_bytes is not None:
+            key = f"{kind} {stated_bytes}"  # a client compares one policy
+            policy = NamespacePolicy(tier=tier, quota_bytes=stated_bytes)
         with self._lock:
             self._check_open()
-            if kind not in self._tables:
-                policy = NamespacePolicy(tier=tier, quota_bytes=quota_bytes)
+            if key not in self._tables:
                 open_client = partial(
                     self._open,
                     namespace=f"{self.name}.{kind}",
                     fingerprint=FINGERPRINT,
                     policy=policy,
                 )
-                self._tables[kind] = Table(open_client, kind, Tier(tier), self._timeout_s)
-            return self._tables[kind]
+                self._tables[key] = Table(open_client, kind, Tier(tier), self._timeout_s)
+            return self._tables[key]
 
     def connect(self, timeout_s: float = 5.0) -> None:
         """Check the connection, and open the features' namespaces; raises `KvorumError`."""

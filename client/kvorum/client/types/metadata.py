@@ -155,6 +155,7 @@ class ClusterMetadata:
     cluster_incarnation: int = 0
     home: Member | None = None
     has_idle_ttl: bool = False
+    has_size_limit: bool = False
     hot: frozenset[int] = field(default=frozenset(), compare=False)
     mirrors: MirrorPlan = field(default_factory=dict, compare=False)
     edges: Mapping[str, Member] = field(default_factory=dict, compare=False)

@@ -27,7 +27,7 @@ from kvorum.tools.text import Table, format_size
 FunctionT = TypeVar("FunctionT", bound=Callable[..., object])
 
 NAMESPACE_DEFAULT: Final = "named"
-_POLICY: Final = NamespacePolicy(tier="strong")
+_POLICY: Final = NamespacePolicy().with_defaults(tier="strong")
 
 
 def _options(function: FunctionT) -> FunctionT:

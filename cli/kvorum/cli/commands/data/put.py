@@ -26,7 +26,7 @@ from kvorum.tools.text import format_count, format_size
     "--replicas",
     type=click.IntRange(0, REPLICAS_MAX),
     default=0,
-    help="Zones that hold each block, if the namespace is created; 0 for the default of two.",
+    help="Zones that hold each block; 0 for those of the namespace, or two in a new one.",
 )
 @file_options
 @connection_options

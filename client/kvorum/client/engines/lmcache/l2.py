@@ -25,6 +25,7 @@ from lmcache.v1.platform import create_event_notifier
 
 from kvorum.client.engines.lmcache.identity import open_store
 from kvorum.client.engines.lmcache.objects import put_finite, value_of
+from kvorum.client.engines.shared.keyed import UNUSED_OPTIONS
 from kvorum.client.engines.shared.settings import ConnectorSettings
 
 _LOG: Final = logging.getLogger(__name__)
@@ -101,9 +102,8 @@ class KvorumL2Adapter(L2AdapterInterface):  # type: ignore[misc]  # LMCache is u
 
     def __init__(self, options: Mapping[str, object], **_: object) -> None:
         super().__init__()  # no capacity: the cluster evicts by itself
-        self._store, self._prefix = open_store(
-            ConnectorSettings.parse(options), "lmcache", "l2", _CHUNK_TOKENS_DEFAULT
-        )
+        settings = ConnectorSettings.parse(options, unused=UNUSED_OPTIONS)
+        self._store, self._prefix = open_store(settings, "lmcache", "l2", _CHUNK_TOKENS_DEFAULT)
         self._stores = TaskQueue[L2StoreResult]("store")
         self._lookups = TaskQueue[Bitmap]("lookup")
         self._loads = TaskQueue[Bitmap]("load")

@@ -18,6 +18,7 @@ from lmcache.v1.memory_management import MemoryObj
 
 from kvorum.client.engines.lmcache.identity import open_store
 from kvorum.client.engines.lmcache.objects import put_finite, value_of
+from kvorum.client.engines.shared.keyed import UNUSED_OPTIONS
 from kvorum.client.engines.shared.settings import ConnectorSettings
 from kvorum.core.errors import InvalidArgumentError, KvorumError
 
@@ -67,7 +68,8 @@ class KvorumRemoteConnector(RemoteConnector):  # type: ignore[misc]  # LMCache i
             if name.startswith(prefix) and name.removeprefix(prefix) not in _LMCACHE_OPTIONS
         }
         page_format = f"lmcache chunk={metadata.chunk_size} mla={metadata.use_mla}"
-        settings = ConnectorSettings.parse(options).with_dtype(metadata.kv_dtype)
+        settings = ConnectorSettings.parse(options, unused=UNUSED_OPTIONS)
+        settings = settings.with_dtype(metadata.kv_dtype)
         self._store, self._prefix = open_store(
             settings, metadata.model_name, page_format, metadata.chunk_size
         )

@@ -32,7 +32,7 @@ from kvorum.client.engines.sglang import identity, updates
 from kvorum.client.engines.sglang.finite import PageScanner, checked_format
 from kvorum.client.engines.sglang.resets import Resets
 from kvorum.client.engines.shared.floats import has_non_finite
-from kvorum.client.engines.shared.keyed import KeyedStore, Value, model_keyspace
+from kvorum.client.engines.shared.keyed import UNUSED_OPTIONS, KeyedStore, Value, model_keyspace
 from kvorum.client.engines.shared.model_files import digest
 from kvorum.client.engines.shared.model_identity import unnamed_weights
 from kvorum.client.engines.shared.settings import ConnectorSettings, process_metrics
@@ -95,7 +95,8 @@ class KvorumStorage(HiCacheStorage):  # type: ignore[misc]  # SGLang is untyped 
             _check_context_parallelism()
         options = config.extra_config or {}
         self._settings = ConnectorSettings.parse(
-            {name: value for name, value in options.items() if name not in _SGLANG_OPTIONS}
+            {name: value for name, value in options.items() if name not in _SGLANG_OPTIONS},
+            unused=UNUSED_OPTIONS,
         )
         self._config = config
         self._pools: dict[str, _Pool] = {}

@@ -38,6 +38,9 @@ _LOG: Final = logging.getLogger(__name__)
 PIECE_BYTES: Final = 8 << 20
 """Payload per block: small enough for a staging area, and for a fragmented arena."""
 
+UNUSED_OPTIONS: Final = ("break_even",)
+"""By an engine's storage backend, which sees no prefill to compare a fetch with."""
+
 _SOURCES_MAX: Final = 1 << 16
 _TAG_BYTES: Final = 8
 _TRAILER_BYTES: Final = 2 * _TAG_BYTES

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import re
 import threading
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, Final, Self
@@ -14,7 +14,7 @@ from kvorum import native
 from kvorum.client.admin.api import AsyncAdmin
 from kvorum.client.api.sync import Client
 from kvorum.client.config import environment
-from kvorum.client.config.policy import Locality, NamespacePolicy, StatedPolicy, Tier
+from kvorum.client.config.policy import Locality, NamespacePolicy, Tier
 from kvorum.client.config.settings import DEFAULT_SETTINGS, ClientSettings, Tls
 from kvorum.client.monitoring.metrics import ClientMetrics
 from kvorum.client.prompts.store import PromptStore
@@ -71,9 +71,9 @@ class ConnectorSettings:
         namespace: name of the namespace; None derives one from the model's fingerprint.
         weights_revision: text that identifies the weights, in place of their content. It is
             required where the connector cannot read them.
-        tier: see `NamespacePolicy`. An existing namespace of another tier is an error.
-        locality: see `NamespacePolicy`, like the next six; None for "auto". They apply if the
-            namespace is new, and cause a warning if an existing one differs.
+        tier: see `NamespacePolicy`, like the next seven. An existing namespace that contradicts
+            one of them is an error.
+        locality: see `NamespacePolicy`; None for "auto".
         prefer_latency: see `NamespacePolicy`.
         replicas: see `NamespacePolicy`.
         ttl_s: see `NamespacePolicy`.
@@ -142,14 +142,13 @@ class ConnectorSettings:
             is_on_members = self.locality != Locality.HOST
             require(self, "locality", is_on_members, f"auto or spread {why} only members hold")
 
-    def _policy(self) -> StatedPolicy:
+    def _policy(self) -> NamespacePolicy:
         options = {name: getattr(self, name, None) for name in _POLICY_FIELDS}
         given: dict[str, Any] = {name: x for name, x in options.items() if x is not None}
-        stated = tuple(given)
         given.setdefault("locality", Locality.AUTO)
         if self.locality == Locality.WRITER and not self.replicas:
             given["replicas"] = 1
-        return StatedPolicy(**given, stated=stated)
+        return NamespacePolicy(**given)
 
     def _codec(self) -> CodecPolicy:
         return codec_policy_of(self._policy().codec, "codec")
@@ -178,11 +177,12 @@ class ConnectorSettings:
         )
 
     @classmethod
-    def parse(cls, options: Mapping[str, object] | None) -> Self:
+    def parse(cls, options: Mapping[str, object] | None, *, unused: Collection[str] = ()) -> Self:
         """Build settings from an engine's JSON or YAML options. Null or "" selects the default.
 
         Raises:
-            InvalidArgumentError: an option is unknown or invalid.
+            InvalidArgumentError: an option is unknown or invalid, or it turns on one of those that
+                this connector leaves `unused`.
         """
         known = dotted_fields(cls)
         given, revision = {}, None
@@ -194,7 +194,12 @@ class ConnectorSettings:
                 revision = str(value or "") or None
             elif text := _text(value):
                 given[name] = text
-        return replace(load(cls, given), weights_revision=revision)
+        settings = replace(load(cls, given), weights_revision=revision)
+        for name in given.keys() & unused:
+            if getattr(settings, name):
+                message = f"Kvorum option {name} has no effect in this connector"
+                raise InvalidArgumentError(message, field=name, hint="remove it")
+        return settings
 
     def open_client(
         self, fingerprint: Fingerprint, part: int = 0, writer: str | None = None
@@ -206,13 +211,14 @@ class ConnectorSettings:
 
         Raises:
             KvorumError: the options are invalid, the cluster rejects the token, or the namespace
-                has another fingerprint or tier.
+                has another fingerprint or policy.
         """
         if self.tier == Tier.STRONG and fingerprint.layout == "opaque":
             limit = "raw on the strong tier, which does not compress an engine's blocks"
             require(self, "codec", self._codec() is CodecPolicy.RAW, limit)
-        if self.element_type == "uint8" and self._codec() is not CodecPolicy.RAW:
-            _LOG.warning("option ignored: codec: nodes do not compress KV of 8 bits")
+        if self.element_type == "uint8":
+            limit = "raw for KV of 8 bits, which nodes do not compress"
+            require(self, "codec", self._codec() is CodecPolicy.RAW, limit)
         endpoints, zone = self.endpoints, self.zone
         if endpoints is None:
             zone = zone or environment.preferred_zone()
@@ -246,6 +252,10 @@ class ConnectorSettings:
             _LOG.warning(
                 "Kvorum is unreachable, continuing without it until it responds: %s", error
             )
+        meta = client.core.operations.meta
+        if meta and meta.strong and not meta.has_size_limit:
+            message = "the strong tier will fill up: namespace=%s has no TTL or quota; see `%s`"
+            _LOG.warning(message, client.namespace, "kvorum namespace update")
         return client
 
     def open_admin(self, timeout_s: float = 10.0) -> AsyncAdmin:

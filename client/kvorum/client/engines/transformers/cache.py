@@ -300,7 +300,11 @@ class _Observer:
             target = endpoints
         else:
             given = {} if endpoints is None else {"endpoints": endpoints}
-            target = ConnectorSettings.parse({**given, **options})
+            target = ConnectorSettings.parse({**given, **options}, unused=("transfer_threads",))
+            if revision and target.weights_revision not in (None, revision):
+                raise InvalidArgumentError(
+                    "revision differs from weights_revision", field="revision"
+                )
             revision = revision or target.weights_revision
             settings = replace(settings, break_even=settings.break_even and target.break_even)
             if "memory_bytes" in options:

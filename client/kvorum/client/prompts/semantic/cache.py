@@ -44,6 +44,7 @@ TEXT_CHARS_MAX: Final = 8_192
 """A longer prompt is not embedded, and matches only itself."""
 RESPONSE_BYTES_MAX: Final = 4 << 20
 """A response, as JSON."""
+QUOTA_BYTES: Final = 1 << 30
 _INDEX_QUOTA_BYTES: Final = 96 << 20
 _CONTINUING: Final = ("continue_final_message", "echo")
 """Parameters of vLLM with which the response continues or repeats the last message."""
@@ -111,7 +112,8 @@ class SemanticCache:
         verifier: checks every candidate; True for `Verifier()`, False for no check.
         ttl_s: age at which an entry leaves the window.
         max_entries: how many of the latest writes are in the window, over all scopes.
-        quota_bytes: space for the entries on each node; applies when the namespace is created.
+        quota_bytes: space for the entries on each node, as in `NamespacePolicy`. None accepts any,
+            and gives a new namespace 1 GiB.
         sync_interval_s: how often the entries of other workers are added to the local index.
 
     Raises:
@@ -127,7 +129,7 @@ class SemanticCache:
         verifier: Verifier | bool = True,
         ttl_s: float | timedelta = 24 * 3600,
         max_entries: int = 50_000,
-        quota_bytes: int = 1 << 30,
+        quota_bytes: int | None = None,
         sync_interval_s: float | timedelta = 0.5,
     ) -> None:
         if not isinstance(threshold, int | float) or not 0 < threshold <= 1:
@@ -145,7 +147,9 @@ class SemanticCache:
         self._verifier = Verifier() if verifier is True else verifier or None
         self.embedder = embedder if isinstance(embedder, Embedder) else Embedder.load(embedder)
         self._embed = functools.lru_cache(256)(self.embedder.unit_vector)  # a put follows a lookup
-        self._entries = store.table("semantic", "eventual", quota_bytes=quota_bytes)
+        self._entries = store.table(
+            "semantic", "eventual", quota_bytes=QUOTA_BYTES, stated_bytes=quota_bytes
+        )
         self._new_log = functools.partial(
             IndexLog,
             store.table("semantic-index", "strong", quota_bytes=_INDEX_QUOTA_BYTES),
