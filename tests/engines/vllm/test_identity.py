@@ -97,7 +97,7 @@ def test_local_files_do_not_identify_weights_that_are_streamed(tmp_path, source)
         digest(write(tmp_path, {"model.safetensors": "unused"}), **source)
 
 
-def test_hub_weights_are_not_read_and_are_those_of_the_resolved_commit(tmp_path, monkeypatch):
+def test_hub_weights_are_those_of_the_resolved_commit(tmp_path):
     repository = tmp_path / "models--org--name"
     for commit in ("old", "new"):  # as Xet downloads leave them
         blob = repository / "blobs" / hashlib.sha256(commit.encode()).hexdigest()
@@ -108,7 +108,6 @@ def test_hub_weights_are_not_read_and_are_those_of_the_resolved_commit(tmp_path,
         link = repository / f"snapshots/{commit}/model.safetensors"
         link.symlink_to(f"../../blobs/{blob.name}")
     expected = digest(write(tmp_path / "plain", {"model.safetensors": "old"}))
-    monkeypatch.delattr(hashlib, "file_digest")
     loaded = huggingface_hub.ResolvedRevision("old", repo_id="org/name")
 
     assert digest("org/name", revision=loaded, download_dir=str(tmp_path)) == expected

@@ -110,7 +110,7 @@ def changed_since(location: str, files: Sequence[Path], time_ns: int) -> bool:
     if not (files and is_local(location)):
         return False
     paths = {path for file in files for path in (file, *file.absolute().parents)}
-    changes = [file.stat().st_ctime_ns for file in files if not _hub_digest(file)]
+    changes = [file.stat().st_ctime_ns for file in files]
     changes += [path.lstat().st_ctime_ns for path in paths if path.is_symlink()]
     directory = files[0].parent.stat()
     if directory.st_ctime_ns != directory.st_mtime_ns:  # renamed; a new entry would change both
@@ -139,21 +139,7 @@ def files_digest(files: Sequence[Path]) -> str:
         raise FingerprintError(f"Kvorum cannot read a file of the model: {error}") from error
 
 
-def _hub_digest(file: Path) -> str | None:
-    """Return the SHA-256 by which the Hub's cache names a large file.
-
-    That name may be in the middle of a chain of links, whose end has the file's Xet hash.
-    """
-    while file.is_symlink() and file.exists():
-        file = file.parent / file.readlink()
-        if file.parent.name == "blobs" and re.fullmatch("[0-9a-f]{64}", file.name):
-            return file.name
-    return None
-
-
 def _file_digest(file: Path) -> str:
-    if recorded := _hub_digest(file):
-        return recorded
     target = file.resolve()
     status = target.stat()
     return _content_digest(target, (status.st_ino, status.st_size, status.st_ctime_ns))

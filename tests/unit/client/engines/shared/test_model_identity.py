@@ -3,6 +3,7 @@
 Method: a model directory and a package of code, in which one thing is changed at a time.
 """
 
+import hashlib
 import importlib
 import json
 import sys
@@ -185,3 +186,15 @@ def test_identities_have_their_own_keys_and_share_only_a_named_namespace(namespa
 def test_lmcache_needs_a_name_for_the_weights():
     with pytest.raises(FingerprintError, match="weights_revision"):
         open_store(ConnectorSettings(namespace="named"), "lmcache", "l2", 256)
+
+
+def test_a_file_in_the_hubs_cache_is_identified_by_its_content(tmp_path):
+    blob = tmp_path / "blobs" / hashlib.sha256(b"weights").hexdigest()
+    blob.parent.mkdir()
+    blob.write_bytes(b"weights")
+    link = tmp_path / "model.safetensors"
+    link.symlink_to(blob)
+    by_name = f"sha256:{model_files.digest(blob.name)}"  # stored namespaces have this value
+    assert model_files.files_digest([link]) == by_name
+    link.write_bytes(b"other weights")
+    assert model_files.files_digest([link]) != by_name
