@@ -3,17 +3,20 @@
 import json
 import subprocess
 import sys
+from dataclasses import dataclass
 from importlib.metadata import entry_points
 from types import SimpleNamespace
 from unittest import mock
 
 import pytest
 
+from kvorum.client.engines import vllm as connector_module
+from kvorum.core.errors import InvalidArgumentError
 from kvorum.system import vllm_plugin
 
 FACTORY = "vllm.distributed.kv_transfer.kv_connector.factory"
 PROGRAM = f"""
-import contextlib, importlib, json, os, sys, threading, types
+import contextlib, importlib, json, os, sys, threading, types, typing
 
 calls = []
 factory = types.SimpleNamespace(register_connector=lambda *arguments: calls.append(arguments))
@@ -52,3 +55,45 @@ def test_a_registry_that_fails_does_not_stop_vllm(monkeypatch, caplog, module):
     monkeypatch.setitem(sys.modules, FACTORY, module)
     vllm_plugin.register()
     assert caplog.records == []
+
+
+KVORUM = {"kv_connector": "KvorumConnector"}
+MULTI = {"kv_connector": "MultiConnector", "kv_connector_extra_config": {"connectors": [KVORUM]}}
+
+
+@pytest.fixture
+def configure(monkeypatch):
+    @dataclass
+    class VllmConfig:
+        kv_transfer_config: SimpleNamespace
+        cache_config: SimpleNamespace
+        replacement: str | None
+
+        def __post_init__(self):
+            if self.replacement:
+                self.kv_transfer_config.kv_connector = self.replacement
+
+    monkeypatch.setitem(sys.modules, FACTORY, None)
+    monkeypatch.setitem(sys.modules, "vllm.config", SimpleNamespace(VllmConfig=VllmConfig))
+    vllm_plugin.register()
+    return lambda transfer, offload=None, replacement=None: VllmConfig(
+        SimpleNamespace(**transfer), SimpleNamespace(kv_offloading_size=offload), replacement
+    )
+
+
+@pytest.mark.parametrize("transfer", [KVORUM, MULTI])
+def test_flags_that_remove_the_connector_stop_the_start(configure, transfer):
+    configure(transfer)
+    with pytest.raises(ValueError, match="--kv-offloading-size"):
+        configure(transfer, offload=64)
+    with pytest.raises(ValueError, match="drop Kvorum's connector"):
+        configure(transfer, replacement="Another")
+
+
+def test_an_engine_without_kvorum_keeps_its_offload(configure):
+    configure({"kv_connector": None}, offload=64, replacement="OffloadingConnector")
+
+
+def test_with_a_module_path_the_refusal_needs_no_plugin():
+    with pytest.raises(InvalidArgumentError, match="--kv-offloading-size"):
+        _ = connector_module.OffloadingConnector

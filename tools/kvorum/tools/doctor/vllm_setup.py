@@ -13,6 +13,7 @@ from typing import Any, Final, Self
 
 from kvorum.client.engines.shared.settings import ConnectorSettings
 from kvorum.core.parsing.values import parse_token
+from kvorum.system.vllm_plugin import OFFLOAD_REFUSAL
 from kvorum.tools.connection import ConnectionOptions
 from kvorum.tools.doctor.machine import Finding
 from kvorum.tools.engine.server import CONNECTOR, Description, describe
@@ -27,6 +28,7 @@ _CLUSTER_OPTIONS: Final[Sequence[str]] = (
     "tls_cert",
     "tls_key",
 )
+_OFFLOAD_FLAG: Final = "--kv-offloading-size"
 _PLUGIN: Final = "kvorum"
 _REMOTE_ENGINES: Final = ("data_parallel_address", "data_parallel_rank")
 _HOSTS_HINT: Final = (
@@ -112,7 +114,7 @@ class Setup:
         if not has_endpoint_flag:
             connection = _connection(ConnectorSettings.parse(cluster), connection)
         earlier = inspect(earlier_python) if earlier_python else None
-        others = [*connectors, *(["--kv-offloading-size"] if "kv_offloading_size" in given else ())]
+        others = [*connectors, *([_OFFLOAD_FLAG] if "kv_offloading_size" in given else ())]
         setup = cls(arguments, current, earlier, options, connection, others)
         _check_placement(setup)
         return setup
@@ -183,11 +185,12 @@ class Setup:
                 f"add {_PLUGIN} to VLLM_PLUGINS",
             )
         if self.other_connectors:
+            action = "none needed: another cache could serve the hits that must come from Kvorum"
             yield Finding(
                 "connectors",
                 "warn",
                 f"the check runs without {', '.join(self.other_connectors)}",
-                "none needed: another cache could serve the hits that must come from Kvorum",
+                OFFLOAD_REFUSAL if _OFFLOAD_FLAG in self.other_connectors else action,
             )
 
     def redact(self, text: str) -> str:
