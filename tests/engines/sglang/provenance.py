@@ -25,6 +25,11 @@ from tests.engines.vllm.models import SIZES, save_model
 from tests.integration.support.settling import eventually
 
 WEIGHTS_FILE = "model.safetensors"
+HOOK = {"target_modules": ["model.embed_tokens"], "hook_factory": f"{__spec__.name}:negation"}
+
+
+def negation(_config):
+    return lambda _module, _inputs, output: -output
 
 
 def save_adapter(directory, seed):
@@ -91,6 +96,7 @@ def inputs(launch, endpoints, other):
         yield "equal_files_share_under_any_name", warm.cached and warm.equals(cold)
     changes = {
         "an_override": {"json_model_override_args": json.dumps({"rms_norm_eps": 0.1})},
+        "a_forward_hook": {"forward_hooks": [HOOK]},
         "an_option": {"enable_precise_embedding_interpolation": True},
     }
     for name, arguments in changes.items():

@@ -7,6 +7,7 @@ import pytest
 import torch
 
 from kvorum.client import KeyExtras
+from kvorum.client.engines.shared.model_code import ModelCode
 from tests.engines.vllm import faults
 from tests.engines.vllm.engine import metric, sampling, start
 from tests.engines.vllm.models import save_model, tokens
@@ -99,7 +100,7 @@ def test_a_non_finite_step_is_refused_and_counted(engine, prompt, caplog):
     assert_right_hit(engine, prompt)
 
 
-def test_finite_kv_after_one_infinity_is_not_stored(engine, prompt):
+def test_finite_kv_after_one_infinity_is_not_stored(engine, prompt, monkeypatch):
     """No KV depends on the last layer's, so only the order of the checks protects later blocks."""
     *_, layer = engine.core.vllm_config.compilation_config.static_forward_context.values()
 
@@ -107,6 +108,7 @@ def test_finite_kv_after_one_infinity_is_not_stored(engine, prompt):
         hook.remove()
         arguments[2][5, 0] = torch.inf
 
+    monkeypatch.setattr(ModelCode, "change", lambda *_: "")  # the hook stands for a faulty kernel
     hook = layer.register_forward_pre_hook(overflow)
     engine.generate_all([prompt])
     assert stored_tokens(engine, prompt) == 0

@@ -1,12 +1,15 @@
 """An engine whose weights change answers as it would without Kvorum, and so do the others."""
 
+import functools
 import shutil
 import threading
 import zlib
 
 import pytest
+import torch
 from safetensors.torch import load_file, save_file
 from vllm.config import KVTransferConfig
+from vllm.model_executor.models.llama import LlamaMLP
 from vllm.v1.engine.core import EngineCore
 
 from kvorum.client import Client, prompts
@@ -105,6 +108,59 @@ def test_resets_and_calls_that_change_nothing_keep_sharing(cluster, old):
             assert engine.llm.reset_prefix_cache(reset_connector=True)
         assert [cached(engine, prompt) for prompt in (EARLIER, LATER)] == [HIT, HIT]
         assert namespace(engine) == engine.client.namespace
+
+
+def negate(_module, _inputs, output):
+    return -output
+
+
+def add_hook(model):
+    return model.model.embed_tokens.register_forward_hook(negate).remove
+
+
+def add_global_hook(model):
+    def hook(module, inputs, output):
+        return negate(module, inputs, output) if module is model.model.embed_tokens else output
+
+    return torch.nn.modules.module.register_module_forward_hook(hook).remove
+
+
+def patch_class(model):
+    kind = type(model.model.layers[0].mlp)
+    forward = kind.forward
+    kind.forward = functools.wraps(forward)(lambda *inputs: -forward(*inputs))
+    return lambda: setattr(kind, "forward", forward)
+
+
+def swap_module(model):
+    layer = model.model.layers[0]
+    mlp, layer.mlp = layer.mlp, torch.nn.Identity()
+    return lambda: setattr(layer, "mlp", mlp)
+
+
+def test_a_model_with_changed_code_shares_nothing_until_that_is_undone(cluster, old, caplog):
+    with start(old, cluster) as engine:
+        engine.generate(EARLIER)
+        for change in (add_hook, add_global_hook, patch_class, swap_module):
+            later = tokens(300, change.__name__)
+            (undo,) = engine.llm.apply_model(change)
+            try:
+                assert [cached(engine, prompt) for prompt in (EARLIER, later, later)] == [0, 0, 0]
+            finally:
+                undo()
+            engine.generate_all([later])  # vLLM still has the changed KV
+            assert [cached(engine, prompt) for prompt in (later, EARLIER)] == [0, HIT]
+        assert "a forward hook from tests in model.embed_tokens" in caplog.text
+
+
+@direct_only
+def test_a_patch_before_the_start_shares_nothing(cluster, old, monkeypatch):
+    with start(old, cluster) as engine:
+        engine.generate(EARLIER)
+    forward = LlamaMLP.forward
+    monkeypatch.setattr(LlamaMLP, "forward", lambda *inputs: -forward(*inputs))
+    with start(old, cluster) as engine:
+        assert engine.generate_all([EARLIER])[0].cached_tokens == 0
 
 
 def test_an_update_during_a_request_bypasses_the_cache_until_a_reset(cluster, old, new, caplog):

@@ -17,6 +17,7 @@ from types import SimpleNamespace
 import numpy as np
 
 from kvorum.client import Fingerprint
+from kvorum.client.engines.shared.model_code import ModelCode
 from kvorum.client.engines.vllm import routes
 from kvorum.client.engines.vllm.auditor import Auditor
 from kvorum.client.engines.vllm.direct.scheduler import Scheduler
@@ -34,6 +35,7 @@ from tests.integration.support.settling import eventually
 from tests.integration.vllm.fake_scheduler import FakeScheduler, StepOutput
 from tests.integration.vllm.fakes import PAGE_TOKENS, FakeRequest, Status, fake_config
 from tests.integration.vllm.numpy_kv import NumpyKv
+from tests.unit.client.engines.shared.fake_model import ENGINE, make_model
 
 LAYERS, ELEMENTS = 2, 8
 PAGE_BYTES = LAYERS * PAGE_TOKENS * ELEMENTS * 4
@@ -100,7 +102,9 @@ class SchedulerConnector(Connector):
     """The connector in the scheduler's process."""
 
     def bind_kv_cache_manager(self, cache):
-        probes = Probes(Rank.checksum_weights, Rank.held_adapters, Rank.model_sources)
+        probes = Probes(
+            Rank.checksum_weights, Rank.held_adapters, Rank.model_sources, Rank.changed_code
+        )
         self._cache = cache
         revision = self._options.weights_revision
         self._monitor = WeightMonitor(self._config, cache, revision, probes, lambda _: None)
@@ -123,6 +127,8 @@ class SchedulerConnector(Connector):
         self.on_new_request = self._scheduler.arrived
         self.before_step = self._scheduler.before_step
         self.undo_loads = self._scheduler.undo_loads
+        self.bypass = self._scheduler.suspend
+        self.use_weights = lambda weights: self._scheduler.resume(weights.variant)
         self._monitor.start(self, [PAGE_TOKENS])
         self._scheduler.idle.watch_input(self._monitor.input_queue)
         return self._scheduler
@@ -139,6 +145,8 @@ class Rank(Connector):
         super().__init__(config)
         self.kv = NumpyKv(np.zeros((LAYERS, pages, PAGE_TOKENS, ELEMENTS), np.float32))
         self.weights = self._options.weights_revision
+        self.model = make_model()
+        self._code = ModelCode(self.model, [ENGINE])
         self._shard = shard
         self._part = part
         self._adapters = {}
@@ -153,6 +161,9 @@ class Rank(Connector):
 
     def model_sources(self):
         return SimpleNamespace(code="", has_other_checkpoints=False)
+
+    def changed_code(self):
+        return self._code.change(self.model)
 
     def held_adapters(self, _may_be_written):
         return {lora_id: adapter for lora_id, (adapter, _) in self._adapters.items()}

@@ -281,6 +281,22 @@ class TestWrongKv:
         assert reader.serve(PROMPT) == STORED - BLOCK
         assert results == [differs]
 
+    def test_a_hook_on_one_rank_ends_sharing_until_it_is_removed_and_the_cache_reset(self, start):
+        engine, later = start(ranks=2), tokens(5 * BLOCK + 20, "later")
+        hooks = engine.ranks[1].model.first._forward_hooks
+
+        def serve_after_reset(prompt):
+            assert engine.scheduler.reset_prefix_cache()
+            return engine.serve(prompt)
+
+        engine.serve(PROMPT)
+        engine.collective_rpc(lambda _: hooks.update({1: lambda *_: None}))
+        assert [serve_after_reset(prompt) for prompt in (PROMPT, later)] == [0, 0]
+        engine.collective_rpc(lambda _: hooks.clear())
+        engine.serve([*later, *PROMPT])  # it continues KV from the time of the hook
+        assert stored_blocks(engine, later) == []
+        assert serve_after_reset(PROMPT) == STORED
+
     def test_a_load_for_invalidated_hashes_is_repeated(self, start, fetches):
         writer, reader = start(), start()
         writer.serve(PROMPT)

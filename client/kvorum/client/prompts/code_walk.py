@@ -357,7 +357,7 @@ class CodeWalk(ExactEncoder):
         package = _package(namespace.get("__name__"))
         if package == _package(self._home.get("__name__")):
             return True
-        return not _is_library(package, str(namespace.get("__file__") or ""))
+        return not is_library(package, str(namespace.get("__file__") or ""))
 
 
 class ValueWalk(CodeWalk):
@@ -370,7 +370,8 @@ class ValueWalk(CodeWalk):
 
 
 @functools.lru_cache(maxsize=16_384)
-def _is_library(package: str, file: str) -> bool:
+def is_library(package: str, file: str) -> bool:
+    """Return whether a module's file is installed, as opposed to a part of the program."""
     if package == "kvorum":  # also from a checkout
         return True
     if file in ("", "built-in", "frozen"):

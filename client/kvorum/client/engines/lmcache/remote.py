@@ -16,9 +16,10 @@ from lmcache.utils import CacheEngineKey
 from lmcache.v1.exceptions import IrrecoverableException
 from lmcache.v1.memory_management import MemoryObj
 
-from kvorum.client.engines.lmcache.identity import open_store
+from kvorum.client.engines.lmcache.identity import open_store, watch_code
 from kvorum.client.engines.lmcache.objects import put_finite, value_of
 from kvorum.client.engines.shared.keyed import UNUSED_OPTIONS
+from kvorum.client.engines.shared.model_code import must_bypass
 from kvorum.client.engines.shared.settings import ConnectorSettings
 from kvorum.core.errors import InvalidArgumentError, KvorumError
 
@@ -70,6 +71,7 @@ class KvorumRemoteConnector(RemoteConnector):  # type: ignore[misc]  # LMCache i
         page_format = f"lmcache chunk={metadata.chunk_size} mla={metadata.use_mla}"
         settings = ConnectorSettings.parse(options, unused=UNUSED_OPTIONS)
         settings = settings.with_dtype(metadata.kv_dtype)
+        self._code_change = watch_code()
         self._store, self._prefix = open_store(
             settings, metadata.model_name, page_format, metadata.chunk_size
         )
@@ -88,6 +90,8 @@ class KvorumRemoteConnector(RemoteConnector):  # type: ignore[misc]  # LMCache i
 
     def batched_contains(self, keys: Sequence[CacheEngineKey]) -> int:
         """Return how many leading chunks are present."""
+        if must_bypass(self._code_change()):
+            return 0
         return [*self._store.exists(self._names(keys)), False].index(False)
 
     async def batched_async_contains(
@@ -129,6 +133,8 @@ class KvorumRemoteConnector(RemoteConnector):  # type: ignore[misc]  # LMCache i
 
     async def batched_put(self, keys: Sequence[CacheEngineKey], memory_objs: _Objects) -> None:
         """Store chunks. LMCache releases the objects afterwards."""
+        if must_bypass(self._code_change()):
+            return
         names = self._names(keys)
         storing = self._writes.submit(put_finite, self._store, names, memory_objs, is_mixed=False)
         await asyncio.wrap_future(storing)
@@ -157,6 +163,8 @@ class KvorumRemoteConnector(RemoteConnector):  # type: ignore[misc]  # LMCache i
         return [self._prefix + _key(key) for key in keys]
 
     def _load(self, keys: Sequence[CacheEngineKey]) -> _Loaded:
+        if must_bypass(self._code_change()):
+            return [None] * len(keys)
         names = self._names(keys)
         objects = [self._allocate(size) for size in self._store.sizes(names)]
         wanted = [at for at, memory in enumerate(objects) if memory is not None]

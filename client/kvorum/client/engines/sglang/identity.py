@@ -16,16 +16,32 @@ import secrets
 import socket
 import sys
 import time
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Final, TypeAlias
 
 import sglang
-from sglang.srt.runtime_context import get_context, get_exec, get_lora, get_model, get_spec
+from sglang.srt.platforms import current_platform
+from sglang.srt.plugins.hook_registry import HookRegistry
+from sglang.srt.runtime_context import (
+    get_context,
+    get_exec,
+    get_lora,
+    get_model,
+    get_observability,
+    get_spec,
+)
 
 from kvorum.client.buffers.weights import tensors_checksum, weights_checksum
 from kvorum.client.engines.shared import model_files
+from kvorum.client.engines.shared.model_code import ModelCode, is_from
 from kvorum.client.engines.shared.model_files import digest
-from kvorum.client.engines.shared.model_identity import computation, engine_code, unnamed_weights
+from kvorum.client.engines.shared.model_identity import (
+    computation,
+    engine_code,
+    package_of,
+    unnamed_weights,
+)
 from kvorum.core.errors import FingerprintError, InvalidArgumentError
 
 _LOG: Final = logging.getLogger(__name__)
@@ -65,7 +81,9 @@ _OTHER_OPTIONS: Final = re.compile(
     r"|speculative_draft_(kv_cache_dtype|model_quantization)|dsa_(prefill|decode)_backend"
 )
 """Arguments of the other groups that change the values or the encoding of a pool."""
+_MODEL_MODULES: Final = ("sglang.srt.layers.", "sglang.srt.models.")
 _PATH_SUFFIXES: Final = ("_path", "_file", "_config", "_profile")
+_REPOSITORY: Final = re.compile(r"[\w.-]{1,96}/[\w.-]{1,96}")
 _VARIABLES: Final = re.compile(r"SGLANG_.*(DSV4|DSA|NSA|INDEXER|FP4|FP8|QUANT|ROPE|PARTITION)")
 
 
@@ -113,6 +131,37 @@ def identify(scheduler: Scheduler, revision: str | None) -> str:
     return digest(sglang.__version__, revision or _weights(scheduler), values, code, _draft())
 
 
+@functools.cache
+def watch_code(scheduler: Scheduler) -> Callable[[], str]:
+    """Return a cheap function that describes a change of the model's code; empty without any.
+
+    A change on any rank counts, because the KV of the others may depend on it.
+    """
+    model = scheduler.tp_worker.model_runner.model
+    code = ModelCode(model, ("sglang", package_of(type(current_platform))))
+    change = code.initial_change or _plugin_hook(code)
+    if get_observability().forward_hooks:  # they may match only the layers of another rank
+        change = "--forward-hooks"
+    if _ranks_attach_together(scheduler):
+        change = max(scheduler.world_group.all_gather_object(change))
+    return lambda: change or code.lasting_change(model)
+
+
+def _plugin_hook(code: ModelCode) -> str:
+    """Describe a plug-in's hook in the model. SGLang hides those in wrappers of its own."""
+    for target, hooks in HookRegistry._hooks.items():  # noqa: SLF001  # SGLang has no getter
+        functions = [hook for _, hook, _ in hooks if not isinstance(hook, type)]
+        is_foreign = not all(is_from(function, code.packages) for function in functions)
+        if is_foreign and target.startswith(_MODEL_MODULES):
+            return f"a plug-in's hook in {target}"
+    return ""
+
+
+def _ranks_attach_together(scheduler: Scheduler) -> bool:
+    """Ranks handle a later attach at different times, and an elastic one may start alone."""
+    return bool(scheduler.is_initializing) and get_exec().moe.elastic_ep_backend is None
+
+
 def _options() -> dict[str, object]:
     """Return the arguments and variables that may change the KV, with files by their content."""
     options = {}
@@ -124,8 +173,11 @@ def _options() -> dict[str, object]:
 
 
 def _by_content(value: object) -> object:
-    if isinstance(value, str) and os.path.exists(value):  # noqa: PTH110  # it may be a long JSON
-        return model_files.files_digest(model_files.weight_files(Path(value)))
+    if not isinstance(value, str):
+        return value
+    path = str(model_files.locate(value)) if _REPOSITORY.fullmatch(value) else value
+    if os.path.exists(path):  # noqa: PTH110  # it may be a long JSON
+        return model_files.files_digest(model_files.weight_files(Path(path)))
     return value
 
 
@@ -142,8 +194,7 @@ def _draft() -> list[str | None]:
 
 def _weights(scheduler: Scheduler) -> str:
     """Identify the weights that the server started with."""
-    # Ranks handle a later attach at different times, and an elastic one may start alone.
-    if not scheduler.is_initializing or get_exec().moe.elastic_ep_backend is not None:
+    if not _ranks_attach_together(scheduler):
         if from_files := _files_digest(scheduler):
             return from_files
         raise unnamed_weights("they are not those of local files, and this rank has only a part")

@@ -33,6 +33,7 @@ from kvorum.client.engines.sglang.finite import PageScanner, checked_format
 from kvorum.client.engines.sglang.resets import Resets
 from kvorum.client.engines.shared.floats import has_non_finite
 from kvorum.client.engines.shared.keyed import UNUSED_OPTIONS, KeyedStore, Value, model_keyspace
+from kvorum.client.engines.shared.model_code import must_bypass
 from kvorum.client.engines.shared.model_files import digest
 from kvorum.client.engines.shared.model_identity import unnamed_weights
 from kvorum.client.engines.shared.settings import ConnectorSettings, process_metrics
@@ -103,6 +104,7 @@ class KvorumStorage(HiCacheStorage):  # type: ignore[misc]  # SGLang is untyped 
         self._weights_name = self._settings.weights_revision or self._settings.namespace
         """What the user calls the weights after an update."""
         self._model_prefix = ""
+        self._code_change: Callable[[], str] = str
         self._store: KeyedStore
         self._resets: Resets
 
@@ -269,6 +271,7 @@ class KvorumStorage(HiCacheStorage):  # type: ignore[misc]  # SGLang is untyped 
         name = self._config.model_name
         if scheduler is not None:
             identity.key_adapters_by_content(scheduler)
+            self._code_change = identity.watch_code(scheduler)
             model = identity.identify(scheduler, revision)
             if settings.namespace is None:  # the served name must not separate equal models
                 name = scheduler.model_config.hf_config.architectures[0]
@@ -294,7 +297,7 @@ class KvorumStorage(HiCacheStorage):  # type: ignore[misc]  # SGLang is untyped 
         )
 
     def _must_bypass(self) -> bool:
-        return updates.is_outdated(self._weights_name)
+        return updates.is_outdated(self._weights_name) or must_bypass(self._code_change())
 
     def _get(self, pages: Sequence[Value]) -> list[bool]:
         if self._must_bypass():

@@ -15,6 +15,7 @@ import transformers
 
 from kvorum.client.buffers.weights import tensors_checksum
 from kvorum.client.engines.shared import model_identity
+from kvorum.client.engines.shared.model_code import origin
 from kvorum.client.engines.transformers.kv_cache import Model, text_config
 from kvorum.client.engines.transformers.snapshot import Snapshot, is_ignored_attribute
 from kvorum.client.prompts.code_walk import ValueWalk
@@ -30,7 +31,7 @@ def source_digest(snapshot: Snapshot) -> str:
     """Identify remote code, subclasses, patched classes and attention functions; empty if none."""
     classes = set(map(type, snapshot.modules.values()))
     patches: set[Hashable] = {
-        one for one in _shared_functions(snapshot) if _package(one) not in _KNOWN_PACKAGES
+        one for one in _shared_functions(snapshot) if origin(one) not in _KNOWN_PACKAGES
     }
     foreign = model_identity.foreign_classes(classes, _KNOWN_PACKAGES)
     return model_identity.code_digest(patches | foreign)
@@ -65,16 +66,8 @@ def _shared_functions(snapshot: Snapshot) -> list[Any]:
     return [*(kind.forward for kind in classes), *([attention] if attention else [])]
 
 
-def _package(definition: object) -> str:
-    """Return where a class or function was written. `functools.wraps` falsifies `__module__`."""
-    function = getattr(definition, "func", definition)  # of a `partial`
-    if namespace := getattr(function, "__globals__", None):
-        return str(namespace.get("__name__")).partition(".")[0]
-    return model_identity.package_of(function)
-
-
 def _is_own(definition: object) -> bool:
-    return _package(definition) not in _WITHOUT_OWN_STATE
+    return origin(definition) not in _WITHOUT_OWN_STATE
 
 
 def _own_attributes(module: Model) -> dict[str, object]:

@@ -23,6 +23,7 @@ import torch
 import transformers
 
 from kvorum.client.buffers.weights import checksums, tensors_checksum, versions
+from kvorum.client.engines.shared.model_code import has_foreign_hooks
 from kvorum.client.engines.shared.model_identity import code_digest
 from kvorum.client.engines.transformers import custom_code, identity, rope
 from kvorum.client.engines.transformers.kv_cache import Model, base_model, text_config
@@ -57,7 +58,7 @@ _HARMLESS_PEFT_FIELDS: Final = frozenset(
     {"auto_mapping", "base_model_name_or_path", "inference_mode", "peft_version", "revision"}
 )
 _ADAPTER_DIGESTS_MAX: Final = 1024
-_OBSERVERS: Final = ("transformers.", "kvorum.client.engines.")
+OBSERVERS: Final = ("transformers", "kvorum")
 """Packages whose forward hooks do not change the KV."""
 
 
@@ -258,18 +259,15 @@ class ModelGuard:
         bidirectional = getattr(config, "use_bidirectional_attention", None) in (True, "all")
         if bidirectional or self._is_encoder or getattr(config, "is_causal", None) is False:
             raise UncacheableError("the model's attention is not causal")
-        shared = vars(torch.nn.modules.module)
-        hooks = [*shared["_global_forward_hooks"].values()]
-        hooks += shared["_global_forward_pre_hooks"].values()
-        for module in model.modules():
+        modules = list(model.modules())
+        for module in modules:
             state = vars(module)
             # New adapter layers start in training mode, which matters only with dropout.
             if module.training and (
                 module is model or state.get("p") or state.get("attention_dropout")
             ):
                 raise UncacheableError("the model is in training mode")
-            hooks += forward_hooks(module)
-        if not all(is_observer(one) for one in hooks):
+        if has_foreign_hooks(modules, OBSERVERS):
             raise UncacheableError("the model has forward hooks")
 
     def _check_adapters(self, snapshot: Snapshot, requested: str | None) -> None:
@@ -351,17 +349,6 @@ class ModelGuard:
                 raise UncacheableError("the adapter's weights are not in memory")
             self._adapter_digests[memo] = tensors_checksum(tensors, prefix=text)
         return self._adapter_digests[memo]
-
-
-def forward_hooks(module: Model) -> list[object]:
-    """Return the hooks that run before and after a module's forward pass."""
-    state = vars(module)
-    return [*state["_forward_hooks"].values(), *state["_forward_pre_hooks"].values()]
-
-
-def is_observer(hook: object) -> bool:
-    """Return whether a forward hook is known not to change the KV."""
-    return str(getattr(hook, "__module__", "")).startswith(_OBSERVERS)
 
 
 def _caches_dora_norms() -> bool:

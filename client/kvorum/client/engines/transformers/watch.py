@@ -13,11 +13,11 @@ from typing import Final
 
 import torch
 
+from kvorum.client.engines.shared.model_code import forward_hooks, is_from
 from kvorum.client.engines.transformers.guard import (
+    OBSERVERS,
     adapter_tensors,
-    forward_hooks,
     in_use,
-    is_observer,
 )
 from kvorum.client.engines.transformers.kv_cache import Model
 from kvorum.client.engines.transformers.snapshot import Snapshot
@@ -110,7 +110,7 @@ class _LayerWatch:
     def _is_expected(self, hook: object) -> bool:
         # PEFT applies the request's own `adapter_names` through hooks.
         is_own = getattr(hook, "keywords", None) == {"adapter_names": [self._requested]}
-        return is_own or is_observer(hook)
+        return is_own or is_from(hook, OBSERVERS)
 
 
 class _Sample:

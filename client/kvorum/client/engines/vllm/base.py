@@ -35,7 +35,7 @@ from kvorum.client.engines.vllm.auditor import Auditor
 from kvorum.client.engines.vllm.events.host_pages import HostPages
 from kvorum.client.engines.vllm.events.own_pages import OwnPages
 from kvorum.client.engines.vllm.interfaces import Request
-from kvorum.client.engines.vllm.loaded_weights import checksum_weights, model_sources
+from kvorum.client.engines.vllm.loaded_weights import changed_code, checksum_weights, model_sources
 from kvorum.client.engines.vllm.messages import (
     Coverage,
     Formats,
@@ -116,7 +116,7 @@ class RouteConnector(KVConnectorBase_V1, SupportsHMA, Generic[SchedulerSide]):  
         """Identify the weights while the engine starts, before anything can update them."""
         super().bind_kv_cache_manager(kv_cache_manager)
         revision = self._options.weights_revision
-        probes = Probes(checksum_weights, held_adapters, model_sources)
+        probes = Probes(checksum_weights, held_adapters, model_sources, changed_code)
         self._monitor = WeightMonitor(
             self._vllm_config, kv_cache_manager, revision, probes, self._on_rehash
         )

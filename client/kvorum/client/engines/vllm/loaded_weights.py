@@ -8,10 +8,12 @@ from typing import Any, Final, NamedTuple
 import torch
 from vllm.model_executor.layers.quantization.kv_cache import BaseKVCacheMethod
 from vllm.model_executor.parameter import SharedWeightParameter
+from vllm.platforms import current_platform
 
 from kvorum.client.buffers.weights import checksums
+from kvorum.client.engines.shared.model_code import ModelCode
 from kvorum.client.engines.shared.model_files import digest
-from kvorum.client.engines.shared.model_identity import engine_code
+from kvorum.client.engines.shared.model_identity import engine_code, package_of
 
 _LOG: Final = logging.getLogger("vllm.kvorum")
 
@@ -41,6 +43,19 @@ def model_sources(worker: Any) -> ModelSources:
     """Run in each of vLLM's workers."""
     model = worker.get_model()
     return ModelSources(engine_code(model, "vllm"), bool(getattr(model, "secondary_weights", ())))
+
+
+def changed_code(worker: Any) -> str:
+    """Run in each of vLLM's workers, first at the start; see `ModelCode.change`."""
+    try:
+        model = worker.get_model()
+        if not hasattr(worker, "_kvorum_code"):
+            engine = ("vllm", package_of(type(current_platform)))
+            worker._kvorum_code = ModelCode(model, engine)  # noqa: SLF001  # ours
+        return str(worker._kvorum_code.change(model))  # noqa: SLF001
+    except Exception:  # noqa: BLE001  # a failed call to a worker stops the engine
+        _LOG.exception("Kvorum cannot read the model's modules")
+        return "its modules cannot be read"
 
 
 def checksum_weights(worker: Any) -> RankChecksum | None:

@@ -1,9 +1,9 @@
-"""Detects that an engine's weights have changed, and identifies the new ones.
+"""Detects that an engine's weights or code have changed, and identifies new weights.
 
 vLLM does not notify a connector of an update, and RL frameworks add their own ways to make one.
 So every call to the workers and every reset of the prefix cache counts as a possible update. Before
 the next request is scheduled, the workers then checksum the weights in their memory, and report
-their adapters. In the order of an update:
+their adapters and any change of the model's code. In the order of an update:
 
 1. `EngineCore.collective_rpc`, or the executor's `add_lora` or `remove_lora`, changes the workers.
 2. `KVCacheManager.reset_prefix_cache` empties vLLM's cache, once the connector has released it.
@@ -17,7 +17,6 @@ from __future__ import annotations
 
 import contextlib
 import functools
-import inspect
 import logging
 import secrets
 import time
@@ -26,6 +25,8 @@ from types import SimpleNamespace
 from typing import Any, Final, NamedTuple, Protocol
 
 from kvorum.client.engines.shared import model_files
+from kvorum.client.engines.shared.callers import caller_with
+from kvorum.client.engines.shared.model_code import bypass_reason
 from kvorum.client.engines.shared.model_files import digest
 from kvorum.client.engines.vllm import releases, weights
 from kvorum.client.engines.vllm.interfaces import Request
@@ -69,6 +70,7 @@ class Probes(NamedTuple):
     checksum_weights: Callable[..., Any]
     held_adapters: Callable[..., Any]
     model_sources: Callable[..., Any]
+    changed_code: Callable[..., Any]
 
 
 class WeightsListener(Protocol):
@@ -123,7 +125,8 @@ class WeightMonitor:
         # Only an engine core in a process of its own has this queue.
         self.is_in_process = not hasattr(self._core, "input_queue")
         self._is_cache_empty = True
-        self._may_have_changed = False
+        self._may_have_changed = any(self.run_in_workers(probes.changed_code))
+        self._code_change = ""
         self._epoch = secrets.token_hex(16)
         """Stands for the weights that no checksum covers. Each call to the workers changes it."""
         self._current, is_complete = self._checksum()
@@ -307,6 +310,8 @@ class WeightMonitor:
         self._may_have_changed = False
         if not self._current and not self._has_no_kv():
             return
+        if self._has_changed_code(listener):
+            return
         checksum, is_complete = self._checksum()
         if checksum == self._current:
             return
@@ -325,6 +330,16 @@ class WeightMonitor:
         else:
             revision = f"updated from {digest(self.revision)}"
             listener.use_weights(WeightsId(revision, checksum, is_private=not is_complete))
+
+    def _has_changed_code(self, listener: WeightsListener) -> bool:
+        """Bypass the cache if any rank has a change, because the later ranks' KV depends on it."""
+        change = max(self.run_in_workers(self._probes.changed_code), default="")
+        if change:
+            if self._current or change != self._code_change:
+                listener.bypass(bypass_reason(change))
+            self._current = ""
+        self._code_change = change
+        return bool(change)
 
     def _has_no_kv(self) -> bool:
         if self._config.cache_config.enable_prefix_caching:
@@ -351,16 +366,6 @@ def _weight_source(worker: Any) -> tuple[Any, Any]:
     model = worker.vllm_config.model_config
     source = SimpleNamespace(model=model.model, model_weights=model.model_weights, revision=None)
     return source, worker.vllm_config.load_config
-
-
-def caller_with(attribute: str) -> Any:
-    """Return the nearest calling object that has an attribute. vLLM passes none to a connector."""
-    frame = inspect.currentframe()
-    while frame is not None:
-        if hasattr(caller := frame.f_locals.get("self"), attribute):
-            return caller
-        frame = frame.f_back
-    return None
 
 
 def intercept(target: Any, name: str, wrapper: Callable[..., Any]) -> None:

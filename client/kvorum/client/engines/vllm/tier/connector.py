@@ -33,6 +33,7 @@ from vllm.distributed.parallel_state import get_pp_group
 from vllm.utils.cpu_resource_utils import get_cgroup_memory_limit
 from vllm.v1.outputs import KVConnectorOutput
 
+from kvorum.client.engines.shared.callers import caller_with
 from kvorum.client.engines.shared.keyed import KeyedStore
 from kvorum.client.engines.shared.shared_files import SharedFiles
 from kvorum.client.engines.vllm import identity, releases, routes
@@ -57,7 +58,7 @@ from kvorum.client.engines.vllm.tier.worker_pages import (
     row_spans,
     state_groups,
 )
-from kvorum.client.engines.vllm.weight_updates import WeightsId, caller_with, intercept
+from kvorum.client.engines.vllm.weight_updates import WeightsId, intercept
 from kvorum.core import limits
 from kvorum.core.errors import InvalidArgumentError
 
