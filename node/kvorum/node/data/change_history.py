@@ -12,6 +12,7 @@ import asyncio
 import contextlib
 import logging
 from collections.abc import Iterable, Sequence
+from functools import partial
 from itertools import compress
 from pathlib import Path
 from typing import Final, Protocol
@@ -61,6 +62,7 @@ from kvorum.node.ipc.host_messages import DiscardMissed
 from kvorum.node.ipc.server import Handlers
 from kvorum.node.runtime.driver import Driver
 from kvorum.node.runtime.process import wait_for_event
+from kvorum.node.runtime.storage.state_ballast import state_ballast
 from kvorum.node.tiers.tiers import Tiers
 from kvorum.placement.tenancy import EVENTUAL
 from kvorum.system import periodic
@@ -130,8 +132,9 @@ class ChangeHistory:
         self._driver = driver
         self._invalidations = invalidations
         self._tiers = tiers
-        self._overwrites = TombstoneLog(directory, OVERWRITES_MAX, "overwrites")
+        self._overwrites = TombstoneLog(directory, OVERWRITES_MAX, "overwrites", can_wait=True)
         self._logs = {ChangeKind.DELETE: deletes, ChangeKind.OVERWRITE: self._overwrites}
+        self._ballast = state_ballast(directory)
         self._path = directory / "cursors"
         self._previous_path = directory / "cursors.previous"
         self._cursors: dict[str, int] = {}
@@ -441,9 +444,11 @@ class ChangeHistory:
         now_ms = self._driver.clock.now_ms()
         if is_last or now_ms >= self._last_use_due_ms:
             self._last_use_due_ms = now_ms + _LAST_USE_MS
-            await asyncio.to_thread(self._last_use.save, *self._driver.apply(ListLastUse()))
+            save = partial(self._last_use.save, *self._driver.apply(ListLastUse()))
+            await asyncio.to_thread(self._ballast.with_room, save, can_wait=True)
         body = msgspec.json.encode({**self._progress.cursors(self._cursors), _OWN: now_ms})
-        await tiers.sync()
+        if not await tiers.sync():
+            raise UnavailableError("a drive has not recorded its deletes yet", field="cold_dir")
         await self._progress.sync()
         await asyncio.to_thread(self._save_cursors, body)
 
@@ -451,4 +456,4 @@ class ChangeHistory:
         with contextlib.suppress(OSError):  # there are none yet, or the file system has no links
             self._previous_path.unlink(missing_ok=True)
             self._previous_path.hardlink_to(self._path)
-        write_checksummed(self._path, _MAGIC, body)
+        self._ballast.with_room(partial(write_checksummed, self._path, _MAGIC, body))

@@ -1,7 +1,8 @@
 """Keeps the pins and unpins of a node with a cold tier across a restart.
 
 The file `pins` is a log of marks, in which the last record of a block counts. It is rewritten when
-most records are superseded. Records are little-endian:
+most records are superseded, and only appended to while the disk has no room for that. Records
+are little-endian:
     namespace 16 | key 64 | slot 2 | HLC timestamp 8 | state 1 | expiry, Unix ms 8 | CRC-32C 4
 The namespace is a digest, as in the tombstone log. Unpins are kept too, because another node may
 return with the pin that they ended.
@@ -15,10 +16,11 @@ import asyncio
 import contextlib
 import logging
 import struct
+import time
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from pathlib import Path
-from typing import Final, TypeAlias
+from typing import Any, Final, TypeAlias
 
 from kvorum.core.errors import DeadlineError, InvalidArgumentError, KvorumError, UnavailableError
 from kvorum.node.data.tombstone_log import namespace_digest
@@ -27,9 +29,12 @@ from kvorum.node.engine.events.cluster import PINS_MAX, ListPrefixes
 from kvorum.node.engine.index.pins import MarkState, RestorePins, SavedMark, TakePinChanges
 from kvorum.node.runtime.driver import Driver
 from kvorum.node.runtime.storage.group_commit import GroupCommit
-from kvorum.node.runtime.storage.record_log import RecordLog, read_log, replace_log
+from kvorum.node.runtime.storage.record_log import CRC_BYTES, RecordLog, read_log, replace_log
+from kvorum.node.runtime.storage.state_ballast import state_ballast
 from kvorum.system import periodic
+from kvorum.system.ballast import FULL_ERRNOS
 from kvorum.system.files import errno_name, sync_path
+from kvorum.system.paths import exists
 
 _LOG: Final = logging.getLogger(__name__)
 
@@ -58,18 +63,25 @@ class PinLog:
     """
 
     def __init__(self, directory: Path, driver: Driver, promote: Promote) -> None:
-        self._path = directory / FILE
+        self._file = _PinFile(directory)
         self._driver = driver
         self._promote = promote
         self._is_restored = False
+        self._has_unrestored_pins = True
         self._marks: _Marks = defaultdict(dict)
         self._unrestored: _Marks = defaultdict(dict)  # those that the engine has not seen yet
         self._unwritten: _Marks = defaultdict(dict)
-        self._length: int | None = None  # records in the file; None if it must be rewritten
+        self._is_outdated = False  # whether the file has marks of a deleted namespace
+        self._rewrite_at_s = 0.0
         self._namespaces: tuple[NamespaceRecord, ...] = ()
         self._commits = GroupCommit[None, None](self._commit, items_max=_WAITERS_MAX)
         self._tasks: list[asyncio.Task[None]] = []
         self._changed = asyncio.Event()
+
+    @property
+    def has_unrestored_pins(self) -> bool:
+        """Whether blocks on the drives may have pins that the engine does not know yet."""
+        return self._has_unrestored_pins
 
     async def start(self) -> None:
         """Read the file, and start to record changes.
@@ -78,12 +90,15 @@ class PinLog:
             InvalidArgumentError: the file cannot be read.
         """
         try:
-            self._marks = await asyncio.to_thread(_read, self._path)
+            self._marks = await asyncio.to_thread(self._file.load)
         except OSError as error:
             raise InvalidArgumentError(
-                f"cannot read {self._path}: {error.strerror}", field="state_dir"
+                f"cannot read {self._file.path}: {error.strerror}", field="state_dir"
             ) from error
         self._unrestored.update({space: dict(marks) for space, marks in self._marks.items()})
+        self._has_unrestored_pins = any(
+            self._lasting_pins(x.values()) for x in self._marks.values()
+        )
         self._collect()
         self._driver.engine.watch_pins(self._changed.set)
         self._tasks = [asyncio.create_task(self._save_changes(), name="pin-log")]
@@ -106,6 +121,7 @@ class PinLog:
             _LOG.warning(message, lost)
         self._unrestored.clear()
         self._is_restored = True
+        self._has_unrestored_pins = False
         if self._tasks:  # otherwise it was closed meanwhile
             self._tasks.append(asyncio.create_task(self._load(prefixes), name="pinned-blocks"))
 
@@ -150,7 +166,7 @@ class PinLog:
                 await asyncio.sleep(_SAVE_S)
             self._collect()
             self._forget_deleted_namespaces()
-            if (self._unwritten or self._length is None) and not await self._try_sync():
+            if (self._unwritten or self._is_rewrite_due) and not await self._try_sync():
                 await asyncio.sleep(_RETRY_S)
 
     async def _try_sync(self) -> bool:
@@ -193,29 +209,103 @@ class PinLog:
         live = {namespace_digest(record) for record in records if not record.deleted}
         for space in self._marks.keys() - live:
             del self._marks[space]
-            self._length = None
+            self._unwritten.pop(space, None)
+            self._is_outdated = True
+
+    @property
+    def _is_rewrite_due(self) -> bool:
+        length = self._file.length
+        if length is None:
+            return True
+        is_wanted = self._is_outdated or length > 2 * _count(self._marks) + SUPERSEDED_MIN
+        return is_wanted and time.monotonic() >= self._rewrite_at_s
 
     async def _commit(self, waiters: list[None]) -> list[None]:
         self._collect()
         changes, self._unwritten = self._unwritten, defaultdict(dict)
-        # After a failure the file's end is unknown, and the kernel may have dropped its pages.
-        length, self._length = self._length, None
-        live, namespaces = _count(self._marks), self._namespaces
         try:
-            if length is None or length > 2 * live + SUPERSEDED_MIN:
-                snapshot = {space: dict(marks) for space, marks in self._marks.items()}
-                await asyncio.to_thread(replace_log, self._path, _BODY, _records(snapshot))
-                length = live
-            elif changes:
-                await asyncio.to_thread(_append, self._path, _records(changes))
-                length += _count(changes)
+            is_rewritten = self._is_rewrite_due and await self._rewrite()
+            if changes and not is_rewritten:
+                await asyncio.to_thread(self._file.append, changes)
         except OSError as error:
+            for space, marks in changes.items():
+                self._unwritten[space] = marks | self._unwritten[space]
             raise UnavailableError(
                 f"cannot write the pin log: {errno_name(error)}", field="state_dir"
             ) from error
-        if namespaces is self._namespaces:  # otherwise one may have been deleted meanwhile
-            self._length = length
         return waiters
+
+    async def _rewrite(self) -> bool:
+        """Replace the file; return False if the disk has no room for that."""
+        was_outdated, self._is_outdated = self._is_outdated, False
+        snapshot = {space: dict(marks) for space, marks in self._marks.items()}
+        if await asyncio.to_thread(self._file.replace, snapshot):
+            return True
+        self._is_outdated = self._is_outdated or was_outdated
+        self._rewrite_at_s = time.monotonic() + _RETRY_S
+        return False
+
+
+class _PinFile:
+    """The file. Its methods block, run one at a time, and may raise `OSError`.
+
+    Attributes:
+        length: its valid records; None if a disk error has made that unknown.
+    """
+
+    def __init__(self, directory: Path) -> None:
+        self.path = directory / FILE
+        self.length: int | None = 0
+        self._ballast = state_ballast(directory)
+
+    def load(self) -> _Marks:
+        """Return the marks."""
+        try:
+            records = list(read_log(self.path, _BODY))
+        except FileNotFoundError:
+            records = []
+        while records and records[-1] is None:  # a torn append, which was not acknowledged
+            records.pop()
+        self.length = len(records)
+        return _marks_of(records)
+
+    def append(self, changes: _Marks) -> None:
+        """Durably add marks. It needs a known `length`."""
+        length, self.length = self.length or 0, None
+        try:
+            with contextlib.closing(RecordLog(self.path, _BODY, self._ballast)) as log:
+                log.truncate(length)
+                log.commit(*_records(changes))
+            if not length:
+                sync_path(self.path.parent)
+        except OSError as error:
+            if error.errno in FULL_ERRNOS:
+                self.length = length
+            raise
+        self.length = length + _count(changes)
+
+    def replace(self, marks: dict[bytes, dict[bytes, SavedMark]]) -> bool:
+        """Durably replace the content; return False if that needs room and `append` can go on."""
+        length, self.length = self.length, None
+        count, before = _count(marks), self._inode()
+        try:
+            self._ballast.with_room(
+                lambda: replace_log(self.path, _BODY, _records(marks)),
+                count * (_BODY.size + CRC_BYTES),
+                can_wait=length is not None,
+            )
+        except OSError as error:
+            if length is None or error.errno not in FULL_ERRNOS or self._inode() != before:
+                raise
+            self.length = length
+            return False
+        finally:
+            self._ballast.refill()
+        self.length = count
+        return True
+
+    def _inode(self) -> int | None:
+        return self.path.stat().st_ino if exists(self.path) else None
 
 
 def _update(marks: dict[bytes, SavedMark], mark: SavedMark) -> None:
@@ -224,7 +314,7 @@ def _update(marks: dict[bytes, SavedMark], mark: SavedMark) -> None:
         marks[mark.key] = mark
 
 
-def _count(marks: _Marks) -> int:
+def _count(marks: dict[bytes, dict[bytes, SavedMark]]) -> int:
     return sum(map(len, marks.values()))
 
 
@@ -232,20 +322,8 @@ def _records(marks: dict[bytes, dict[bytes, SavedMark]]) -> Iterable[Sequence[ob
     return ((space, *mark) for space, by_key in marks.items() for mark in by_key.values())
 
 
-def _append(path: Path, records: Iterable[Sequence[object]]) -> None:
-    with contextlib.closing(RecordLog(path, _BODY)) as log:
-        log.append(*records)
-    sync_path(path)
-
-
-def _read(path: Path) -> _Marks:
-    """A corrupt record before the end could be any unpin, so it ends the pins before it."""
-    try:
-        records = list(read_log(path, _BODY))
-    except FileNotFoundError:
-        records = []
-    while records and records[-1] is None:  # a torn append, which was not acknowledged
-        records.pop()
+def _marks_of(records: Sequence[tuple[Any, ...] | None]) -> _Marks:
+    """A corrupt record could be any unpin, so it ends the pins before it."""
     last_corrupt = max((at for at, record in enumerate(records) if record is None), default=-1)
     if last_corrupt >= 0:
         _LOG.warning("corrupt pin log: discarding the pins up to record %d", last_corrupt)

@@ -111,6 +111,7 @@ from kvorum.node.runtime.clock import Clock
 from kvorum.node.runtime.driver import Driver, ReplyT, start_offloader, with_offload_counts
 from kvorum.node.runtime.request_counts import DataTimings
 from kvorum.node.runtime.storage.payload_paths import PAYLOAD_DIRECTORY
+from kvorum.node.runtime.storage.state_ballast import keep_filled, state_ballast
 from kvorum.node.runtime.storage.state_errors import unusable_state
 from kvorum.node.tiers.cold import pin_directory
 from kvorum.node.tiers.cold.demotion import Demoter
@@ -181,6 +182,7 @@ class DataProcess:
             if self._tiers is None
             else self._tiers.promoter
         )
+        self._refilling: asyncio.Task[None] | None = None
         self._deletes = TombstoneLog(Path(settings.state_dir))
         self._pin_log = None if self._tiers is None else self._build_pin_log(self._tiers)
         self._host_outbox = HostOutbox()
@@ -253,6 +255,10 @@ class DataProcess:
         if self._pin_log is not None:
             await self._pin_log.start()
         self._deletes.open(self._driver.clock.now_ms())
+        if not self._settings.is_edge:
+            ballast = state_ballast(Path(self._settings.state_dir))
+            await asyncio.to_thread(ballast.refill)
+            self._refilling = asyncio.create_task(keep_filled(ballast), name="ballast")
         self._changes.start()
         self._warm_tier.start()
         self._scrubber.start()
@@ -264,6 +270,8 @@ class DataProcess:
 
     async def _close(self) -> None:
         """Stop the components in reverse order."""
+        if self._refilling is not None:
+            self._refilling.cancel()
         self._peers.close()
         await self._replacement.close()
         if self._bulk is not None:
@@ -540,7 +548,11 @@ class DataProcess:
             bytes_max = pin_directory.size_bytes(state_dir, pinned_bytes_max)
         return build_tiers(
             self._driver,
-            TierHooks(recoding=self._warm_tier.lossless, on_restored=self._restore_pins),
+            TierHooks(
+                recoding=self._warm_tier.lossless,
+                on_restored=self._restore_pins,
+                awaits_pins=lambda: self._pin_log is None or self._pin_log.has_unrestored_pins,
+            ),
             cold_dirs=directories,
             cold_bytes_max=bytes_max,
             cold_store=settings.cold_store,

@@ -32,6 +32,7 @@ from kvorum.node.engine.events.base import NamespaceId, NamespaceRecord
 from kvorum.node.engine.index.tombstones import Tombstone
 from kvorum.node.ipc.change_messages import ChangePage
 from kvorum.node.runtime.storage.record_log import CRC_BYTES, RecordLog, parse_log, read_log
+from kvorum.node.runtime.storage.state_ballast import state_ballast
 from kvorum.node.runtime.storage.state_errors import unusable_state
 from kvorum.system.files import errno_name, sync_existing
 
@@ -133,13 +134,21 @@ class LogWatermarks:
 
 
 class TombstoneLog:
-    """A log of changes in a node's `state_dir`.
+    """A log of changes in a node's `state_dir`. See `Ballast.with_room` for `can_wait`.
 
     Invariant: each change in a file is in `_retained`, superseded, or covered by `_unretained`.
     """
 
-    def __init__(self, directory: Path, records_max: int = 0, name: str = "deletes") -> None:
+    def __init__(
+        self,
+        directory: Path,
+        records_max: int = 0,
+        name: str = "deletes",
+        *,
+        can_wait: bool = False,
+    ) -> None:
         self._directory = directory
+        self._can_wait = can_wait
         self._records_max = records_max or RECORDS_MAX
         self._name = name
         self._forgotten = LogWatermarks()
@@ -326,7 +335,7 @@ class TombstoneLog:
         forgotten, carried = self._reduce(discarded)
         records = forgotten.records() + [(space, *one) for space, one in carried]
         path = self._path(number)
-        log = RecordLog(path, _BODY)
+        log = self._open_file(path)
         try:
             log.truncate(0)
             log.append(*records)
@@ -398,9 +407,12 @@ class TombstoneLog:
             if restores:
                 self._restored.setdefault(space, []).append(one)
         self.close()
-        self._log = RecordLog(path, _BODY)
+        self._log = self._open_file(path)
         self._log.truncate(length)
         self._length, self._count, self._number = length, count, number
+
+    def _open_file(self, path: Path) -> RecordLog:
+        return RecordLog(path, _BODY, state_ballast(self._directory), can_wait=self._can_wait)
 
     def _path(self, number: int) -> Path:
         return self._directory / f"{self._name}.{number}"

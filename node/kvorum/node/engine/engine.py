@@ -226,6 +226,11 @@ class Engine:
         retention = self._state.retention
         return retention.pinned_bytes + retention.pinned_blocks * DISK_PAGE_BYTES
 
+    def pinned_copies(self, handles: Iterable[int]) -> list[int]:
+        """Return those of some cold copies whose block is pinned, or an ancestor of one that is."""
+        pins, row_of = self._state.rows.pins, self._state.store.copies.row
+        return [one for one in handles if (row := row_of(one)) is not None and pins[row]]
+
     def has_unwritten_pin(self, name: NamespaceId, keys: Iterable[bytes]) -> bool:
         """Return whether one of the blocks is pinned, and it or an ancestor has no cold copy."""
         table, namespace = self._state.rows, self._state.namespaces.find(name)

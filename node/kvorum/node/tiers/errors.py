@@ -4,9 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import errno
+from typing import Final
 
 from kvorum.core.errors import InvalidArgumentError, UnavailableError
 from kvorum.system.files import NO_SPACE_ERRNOS, errno_name
+
+EXHAUSTED_ERRNOS: Final = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOMEM})
+"""The process lacks a resource, which says nothing about a drive or its records."""
 
 
 class ColdStoreError(UnavailableError):
@@ -53,5 +57,7 @@ def disk_error(error: OSError, action: str) -> ColdStoreError:
         unavailable = DriveUnavailableError(f"cannot {action}: {error.strerror}", field="cold_dir")
         unavailable.returned = error.returned
         return unavailable
+    if error.errno in EXHAUSTED_ERRNOS:
+        return DriveUnavailableError(f"cannot {action}: {errno_name(error)}", field="cold_dir")
     kind = ColdSpaceError if error.errno in NO_SPACE_ERRNOS else ColdDiskError
     return kind(f"cannot {action}: {errno_name(error)}", field="cold_dir")

@@ -30,6 +30,9 @@ _BATCH_BYTES_MAX: Final = 288 * _MIB
 _SEGMENTS_USUAL_MAX: Final = 2_048
 SEGMENTS_MIN: Final = 4
 """Segments that the quota must fit: one active, one being compacted and two retained."""
+_BALLAST_BYTES_MIN: Final = 256 << 10
+_BALLAST_BYTES_MAX: Final = 16 * _MIB
+"""A million tombstones, or the first one of every file."""
 _CODING_THREADS_MAX: Final = 4
 """A frame takes the GIL several times, so more threads would delay the event loop."""
 
@@ -85,6 +88,11 @@ class SegmentSettings:
         batch_bytes_max = min(self.batch_bytes_max or usual_bytes, self.segment_bytes)
         object.__setattr__(self, "batch_bytes_max", batch_bytes_max)
         self.validate()
+
+    @property
+    def ballast_bytes(self) -> int:
+        """Space for tombstones beside `bytes_max`. A record of one granule needs 1/256 of that."""
+        return min(max(self.bytes_max // 256, _BALLAST_BYTES_MIN), _BALLAST_BYTES_MAX)
 
     def validate(self) -> None:
         """Raise `InvalidArgumentError` naming the first invalid setting and its limit."""

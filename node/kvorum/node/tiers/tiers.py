@@ -46,6 +46,7 @@ from kvorum.node.tiers.cold.drives import Drives
 from kvorum.node.tiers.cold.ownership import Claim
 from kvorum.node.tiers.cold.promotion import Promoter
 from kvorum.node.tiers.cold.segments.erasure import ErasureLag
+from kvorum.node.tiers.cold.segments.pins import Pins
 from kvorum.node.tiers.cold.warming import Warmer
 from kvorum.node.tiers.cold.working_set import WorkingSet
 from kvorum.node.tiers.counts import counts_by_name
@@ -98,10 +99,12 @@ class TierHooks:
         recoding: returns the namespaces whose new blocks are about to be compressed.
         on_restored: awaited once the blocks of some namespaces are in the index, and before a full
             drive evicts any.
+        awaits_pins: whether `on_restored` may still pin blocks.
     """
 
     recoding: Callable[[], Collection[NamespaceId]]
     on_restored: Callable[[Sequence[NamespaceRecord]], Awaitable[None]]
+    awaits_pins: Callable[[], bool]
 
 
 class Tiers:
@@ -250,8 +253,8 @@ class Tiers:
             self._remote is not None and self._remote.watermark.needs_sync
         )
 
-    async def sync(self) -> None:
-        """Wait until all drops so far are durable; raise `DeadlineError` after `settle_s_max`."""
+    async def sync(self) -> bool:
+        """See `Drives.sync`; raises `DeadlineError` after `settle_s_max`."""
         limit_s = self._settings.settle_s_max
         syncing = asyncio.ensure_future(self._sync())
         syncing.add_done_callback(ignore_exception)
@@ -262,12 +265,13 @@ class Tiers:
                 field="cold_dir",
                 limit=f"{limit_s} s",
             )
-        syncing.result()
+        return syncing.result()
 
-    async def _sync(self) -> None:
-        await self._drives.sync(self._settings.settle_s_max / 2)
+    async def _sync(self) -> bool:
+        is_durable = await self._drives.sync(self._settings.settle_s_max / 2)
         if self._remote is not None:
             await self._remote.watermark.sync()
+        return is_durable
 
     def status(self) -> dict[str, int]:
         """Return the tiers' gauges and counters by name."""
@@ -391,6 +395,11 @@ def build_tiers(  # noqa: PLR0913  # the node's settings
         driver.apply,
         state_dir=state_dir,
         offloader=driver.offloader,
+        pins=Pins(
+            exist=lambda: driver.engine.pinned_disk_bytes > 0 or hooks.awaits_pins(),
+            are_unknown=hooks.awaits_pins,
+            among=driver.engine.pinned_copies,
+        ),
     )
     if not cold_store:
         return Tiers(driver, drives, settings, hooks)

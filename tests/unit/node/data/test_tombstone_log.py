@@ -139,9 +139,14 @@ async def test_failed_sync_is_recovered_in_a_new_file(
 async def test_delete_lost_to_a_full_disk_is_covered_by_the_watermark(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    log = log_with(tmp_path, 1)
+    def write_all_but_one(fd, data):
+        if len(data) == 1:
+            raise OSError(errno.ENOSPC, "full")
+        return write(fd, data[:-1])
+
+    log, write = log_with(tmp_path, 1), os.write
     with monkeypatch.context() as patch:
-        patch.setattr(os, "write", lambda _fd, data: len(data) - 1)
+        patch.setattr(os, "write", write_all_but_one)
         log.append(RECORD, tombstone(2))
         with pytest.raises(UnavailableError, match="ENOSPC"):
             await log.sync()

@@ -46,7 +46,9 @@ from tests.unit.node.tiers.blocks import OpenStore, crash, payload
 
 SIZE = 100_000
 EAGER = TieringSettings(period_s=0.005)
-NO_HOOKS = TierHooks(recoding=tuple, on_restored=lambda _: asyncio.sleep(0))
+NO_HOOKS = TierHooks(
+    recoding=tuple, on_restored=lambda _: asyncio.sleep(0), awaits_pins=lambda: False
+)
 
 
 def key(number: int) -> bytes:

@@ -11,6 +11,7 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 from typing import Final, TypeVar
 
@@ -27,21 +28,21 @@ from kvorum.consensus.embedded.ports import (
     Truncate,
     Unlink,
 )
-from kvorum.consensus.embedded.storage import ballast
 from kvorum.consensus.errors import DiskFailedError, DiskFullError
+from kvorum.system import ballast
 
-_FULL: Final = frozenset({errno.ENOSPC, errno.EDQUOT})
 _MODE: Final = 0o600
 DESCRIPTOR_WAIT_S_MAX: Final = 300.0
 """Time without a free file descriptor after which the disk counts as failed."""
 _DESCRIPTOR_POLL_S: Final = 0.05
+_REFILL_S: Final = 1.0
 _T = TypeVar("_T")
 
 
 class LocalDisk:
     """One replica's directory, which is locked, and created if its parent exists.
 
-    It sets `ballast_bytes` aside for the log and for recovery. Snapshots cannot use them.
+    It sets `ballast_bytes` aside for the log and for recovery. A snapshot may borrow half.
 
     Raises:
         DiskFailedError: the directory is unusable or locked by another process.
@@ -66,6 +67,8 @@ class LocalDisk:
             os.close(self._folder)
             raise DiskFailedError(f"{path} is in use by another process", field="disk") from error
         self._ballast = ballast.Ballast(path, ballast_bytes)
+        self._ballast.refill()
+        self._refill_at_s = 0.0
         self._lanes = {
             lane: ThreadPoolExecutor(1, thread_name_prefix=f"kvorum-{lane.value}") for lane in Lane
         }
@@ -101,17 +104,13 @@ class LocalDisk:
         for operation in operations:
             with _translated(self._path / getattr(operation, "name", "")):
                 self._do(lane, operation)
-        if lane is Lane.LOG:
+        has_freed = any(isinstance(operation, Unlink) for operation in operations)
+        if has_freed or time.monotonic() >= self._refill_at_s:
+            self._refill_at_s = time.monotonic() + _REFILL_S
             self._ballast.refill()
 
     def _with_room(self, lane: Lane, call: Callable[..., _T], *arguments: object) -> _T:
-        """Make a call that can be repeated, releasing ballast while the disk is full."""
-        while True:
-            try:
-                return call(*arguments)
-            except OSError as error:
-                if error.errno not in _FULL or lane is not Lane.LOG or not self._ballast.release():
-                    raise
+        return self._ballast.with_room(partial(call, *arguments), can_wait=lane is not Lane.LOG)
 
     def _do(self, lane: Lane, operation: Operation) -> None:
         match operation:
@@ -243,5 +242,5 @@ def _translated(path: Path) -> Iterator[None]:
     try:
         yield
     except OSError as error:
-        kind = DiskFullError if error.errno in _FULL else DiskFailedError
+        kind = DiskFullError if error.errno in ballast.FULL_ERRNOS else DiskFailedError
         raise kind(f"{path}: {error.strerror or error}", field="disk") from error

@@ -101,6 +101,11 @@ class NamedPut(NamedTuple):
     if_version: int = 0
     ttl_ms: int = 0
 
+    @property
+    def size_bytes(self) -> int:
+        """The size of the value."""
+        return self.data.size_bytes if isinstance(self.data, Reference) else len(self.data)
+
     def encode(self) -> bytes:
         """Return the body of a `PUT_NAMED`."""
         _check_name(self.name)

@@ -270,6 +270,11 @@ class ShardMachine(Machine):
         """Return a readable named value, or None."""
         return self.named.find(named_key(namespace, name), self.clock_ms)
 
+    def would_shrink(self, namespace: int, name: str, size_bytes: int) -> bool:
+        """Whether a value of this size would replace a larger one, and so free space."""
+        found = self.value(namespace, name)
+        return found is not None and size_bytes < found.size_bytes
+
     def is_deleted(self, namespace: int) -> bool:
         """Whether a namespace was deleted, so that nothing of it can be read or committed."""
         return self.manifests.floors.get(namespace) == GENERATION_DELETED

@@ -9,6 +9,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field, replace
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -19,6 +20,7 @@ from kvorum.consensus.machines.control.commands import decode_slots
 from kvorum.consensus.machines.encoding import MalformedError
 from kvorum.core.errors import InvalidArgumentError
 from kvorum.core.keys import tenant_salt
+from kvorum.node.runtime.storage.state_ballast import state_ballast
 from kvorum.placement.cluster_file import ClusterFile
 from kvorum.placement.credentials import HOST, Credential, RedactedFile, effective
 from kvorum.placement.slots import SlotMap, SlotRun
@@ -176,7 +178,8 @@ class ClusterState:
         data = self.encode()
         if self.protocol_level:
             data = msgspec.json.encode(_Leveled(self.protocol_level, msgspec.Raw(data)))
-        write_checksummed(directory / FILE, _MAGIC, data, mode=0o600)
+        write = partial(write_checksummed, directory / FILE, _MAGIC, data, mode=0o600)
+        state_ballast(directory).with_room(write)
 
     @classmethod
     def load(cls, directory: Path) -> ClusterState | None:

@@ -24,6 +24,7 @@ from kvorum.consensus.interface import (
 from kvorum.consensus.machines.base import Machine
 from kvorum.consensus.machines.command import (
     CLIENT_BYTES,
+    HEADER_BYTES,
     Kind,
     Outcome,
     Proposal,
@@ -33,7 +34,10 @@ from kvorum.consensus.machines.command import (
     header_of,
     restamped,
 )
+from kvorum.consensus.machines.encoding import MalformedError
 from kvorum.consensus.machines.sessions import Sequencer
+from kvorum.consensus.machines.shard.commands import NamedPut
+from kvorum.consensus.machines.shard.machine import ShardMachine
 from kvorum.core import error_fields
 from kvorum.core.errors import (
     ArenaFullError,
@@ -413,7 +417,7 @@ class ReplicaGroup(Generic[M]):
             KvorumError: see `Consensus.propose`. Definite failures have the field "group".
         """
         check_command(command)
-        if self.full_disks and header_of(command).kind in _ADDS_DATA:
+        if self.full_disks and self._adds_data(command):
             raise ArenaFullError(
                 f"the disk is almost full on {', '.join(self.full_disks)}",
                 field="state_dir",
@@ -426,6 +430,14 @@ class ReplicaGroup(Generic[M]):
                 str(error), field=error_fields.GROUP, retry_after_s=0.1
             ) from error
         return applied.index, applied.term, applied.result
+
+    def _adds_data(self, command: bytes) -> bool:
+        kind = header_of(command).kind
+        if kind == Kind.PUT_NAMED and isinstance(self.machine, ShardMachine):
+            with contextlib.suppress(MalformedError):
+                put = NamedPut.decode(command[HEADER_BYTES:])
+                return not self.machine.would_shrink(put.namespace, put.name, put.size_bytes)
+        return kind in _ADDS_DATA
 
     def spread(self) -> None:
         """Send the commit index to followers promptly; see `Consensus.spread`."""

@@ -53,7 +53,7 @@ class StrongContext:
     has_refused: asyncio.Event = field(default_factory=asyncio.Event)
 
     def discard_soon(self, ids: Iterable[PayloadId]) -> None:
-        """Have the payloads of a refused write removed in all zones."""
+        """Have payloads that no later commit can reference removed in all zones."""
         self.refused.extend(ids)
         if self.refused:
             self.has_refused.set()

@@ -5,7 +5,7 @@ expired or invalidated. A commit may reference a payload until its deadline in l
 payload is removed before then. Evaluating the rule needs the payload's header from disk, so each
 cycle first marks the referenced payloads and checks only the rest. The payloads of a refused write
 are removed earlier, because its coordinator knows that no commit will follow. So are those of a
-deleted namespace.
+deleted namespace, and a value that a smaller one has replaced on a full disk.
 
 Readers check the TTL themselves; expiry only reclaims space. Each delete names the expired version,
 so it cannot remove a newer one.
@@ -91,6 +91,7 @@ class PayloadCollector:
                 )
             except KvorumError as error:
                 _LOG.warning("payload collection failed: %s", error)
+            await self._context.store.keep_ballast()
             await asyncio.sleep(self._cycle_s)
 
     async def discard_refused(self) -> NoReturn:

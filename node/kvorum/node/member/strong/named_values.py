@@ -3,10 +3,13 @@
 A large value follows the rules for blocks. It is durable in two zones before a `PUT_NAMED`
 references it, the command's deadline is no later than the payload's, and it is collected when
 `may_collect_named` allows.
+
+A write that shrinks a value frees space, so a full disk takes it like a delete.
 """
 
 from __future__ import annotations
 
+import asyncio
 import time
 from collections.abc import AsyncIterator, Sequence
 from contextlib import aclosing
@@ -32,6 +35,7 @@ from kvorum.consensus.machines.shard.slot_export import BLOCK, NAMED
 from kvorum.core import limits
 from kvorum.core.checksum import crc32c
 from kvorum.core.errors import (
+    ArenaFullError,
     InternalError,
     KvorumError,
     NotOwnerError,
@@ -54,6 +58,9 @@ CHANGES_MAX: Final = 256
 """Changes per watch update."""
 STAGE_SHARE: Final = 0.6
 """Share of a write's timeout that staging may use."""
+_FREEING_S: Final = 2.0
+"""How long a write that shrinks a value waits for the space of the versions before it."""
+_FREEING_POLL_S: Final = 0.1
 
 
 class StagedValue(NamedTuple):
@@ -225,12 +232,14 @@ class NamedValueStore:
     ) -> WriteResult:
         until_ms, write = None, write_of(name.entry, name.write_id)
         epoch = self._context.ownership.epoch
+        old = self._context.group.machine.value(name.entry.number, name.name)
+        shrinks = old is not None and value.nbytes < old.size_bytes
         data: bytes | Reference = b""
         if value.nbytes <= INLINE_BYTES_MAX:
             data = bytes(value)
         else:
-            number, share_s = name.entry.number, left_s * STAGE_SHARE
-            data, until_ms = await stage_value(self._context, number, name.name, value, share_s)
+            share_s = left_s * STAGE_SHARE
+            data, until_ms = await self._stage(name, value, share_s, shrinks=shrinks)
             left_s -= share_s
         entry = name.entry
         body = NamedPut(
@@ -245,7 +254,38 @@ class NamedValueStore:
             raise
         if result.outcome is not Outcome.OK:
             self._context.discard_soon(refused)
-        return _write_result(result)
+        written = _write_result(result)
+        # A retry has the result of its first attempt, which may be older than `old`.
+        if old is not None and shrinks and written.applied and written.version > old.version:
+            self._free_replaced(old)
+        return written
+
+    async def _stage(
+        self, name: ValueName, value: memoryview, left_s: float, *, shrinks: bool
+    ) -> StagedValue:
+        end = time.monotonic() + left_s
+        retries_end = time.monotonic() + min(_FREEING_S, left_s * STAGE_SHARE)
+        while True:
+            try:
+                left_s = end - time.monotonic()
+                return await stage_value(self._context, name.entry.number, name.name, value, left_s)
+            except ArenaFullError:
+                if not shrinks or time.monotonic() >= retries_end:
+                    raise
+            await asyncio.sleep(_FREEING_POLL_S)
+
+    def _free_replaced(self, old: NamedValue) -> None:
+        """Remove a replaced payload before its deadline, if the next write needs its space."""
+        reference = old.reference
+        if reference is not None and self._context.store.is_short_of(reference.size_bytes):
+            self._context.discard_soon([PayloadId(reference.write_id, 0)])
+
+    def replaces_larger(self, payload: Payload) -> bool:
+        """Return whether a payload is that of a write which shrinks a value."""
+        if not payload.is_named:
+            return False
+        name = payload.key.decode(errors="replace")
+        return self._context.group.machine.would_shrink(payload.namespace, name, payload.size_bytes)
 
     async def delete(self, name: ValueName, if_version: int, left_s: float) -> WriteResult:
         """Delete a value if it has `if_version`, or unconditionally if that is 0.

@@ -101,6 +101,7 @@ class StrongTier:
         self._background_puts: set[asyncio.Task[None]] = set()
         self._applied_at = time.monotonic()
         context.group.subscribe(self._on_event)
+        context.store.replaces_larger = self.named_values.replaces_larger
 
     async def run(self) -> NoReturn:
         """Run the background tasks until cancelled."""

@@ -1,42 +1,61 @@
 """Append-only files of fixed-size records, each followed by its little-endian CRC-32C.
 
-An append is one unbuffered `write`, so it survives a process crash. To survive a power loss the
-file must also be synced. The caller decides when to sync and what a corrupt record means.
+An append is not buffered, so it survives a process crash. To survive a power loss the file must
+also be synced. The caller decides when to sync and what a corrupt record means.
 """
 
 from __future__ import annotations
 
-import errno
 import os
 import struct
 from collections.abc import Iterable, Iterator, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
 from kvorum.core.checksum import crc32c
+from kvorum.system.ballast import Ballast
 from kvorum.system.files import atomic_write
 
 CRC_BYTES: Final = 4
 
 
 class RecordLog:
-    """A log file open for appending. It is created if it does not exist."""
+    """A log file open for appending. It is created if it does not exist.
 
-    def __init__(self, path: Path, layout: struct.Struct) -> None:
+    On a full disk it takes its space from `ballast`; see `Ballast.with_room` for `can_wait`.
+    """
+
+    def __init__(
+        self, path: Path, layout: struct.Struct, ballast: Ballast, *, can_wait: bool = False
+    ) -> None:
         self._layout = layout
-        self._fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o600)
+        self._with_room = partial(ballast.with_room, can_wait=can_wait)
+        flags = os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC
+        self._fd: int = self._with_room(partial(os.open, path, flags, 0o600))
 
     def append(self, *records: Sequence[object]) -> None:
         """Append records, each given as the fields of the layout.
 
         Raises:
-            OSError: the write failed or was short. `truncate` removes a partial record.
+            OSError: the write failed. `truncate` removes a partial record.
         """
         bodies = [self._layout.pack(*record) for record in records]
-        data = b"".join([body + _checksum(body) for body in bodies])
-        written = os.write(self._fd, data)
-        if written != len(data):
-            raise OSError(errno.ENOSPC, f"short write: {written} of {len(data)} bytes")
+        rest = b"".join([body + _checksum(body) for body in bodies])
+        while rest:
+            written = self._with_room(partial(os.write, self._fd, rest), len(rest))
+            rest = rest[written:]
+
+    def commit(self, *records: Sequence[object]) -> None:
+        """Append records and sync them. If that raises `OSError`, it can be repeated."""
+        size_bytes = os.fstat(self._fd).st_size
+        try:
+            self.append(*records)
+            os.fsync(self._fd)
+        except OSError:
+            # The kernel may have dropped the pages, which would leave a gap before later records.
+            os.ftruncate(self._fd, size_bytes)
+            raise
 
     def truncate(self, count: int) -> None:
         """Discard everything after the first `count` records."""

@@ -211,6 +211,7 @@ class Demoter:
             self._pin_waiters -= 1
         if is_unwritten():
             raise self.pin_error()
+        await self._drives.save_list()  # a drive that was behind may be off it
 
     @property
     def pin_room_bytes(self) -> int:

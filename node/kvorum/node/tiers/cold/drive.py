@@ -7,6 +7,7 @@ import contextlib
 import logging
 import threading
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
@@ -17,6 +18,7 @@ from kvorum.node.tiers.cold.drive_list import create_id, read_id
 from kvorum.node.tiers.cold.health import DriveHealth, condition_of
 from kvorum.node.tiers.cold.ownership import Owner, read_owner, save_owner
 from kvorum.node.tiers.cold.pin_directory import copy_segments
+from kvorum.node.tiers.cold.segments.pins import Pins
 from kvorum.node.tiers.cold.segments.recovery import DirectoryLock, has_segments, remove_segments
 from kvorum.node.tiers.cold.segments.retention import LossListener
 from kvorum.node.tiers.cold.segments.space import FileSystem, file_system
@@ -53,13 +55,15 @@ class Drive:
         owed: completes when the drops are durable that the node has stopped waiting for.
     """
 
-    def __init__(
+    def __init__(  # its collaborators
         self,
         number: int,
         settings: SegmentSettings,
         now_ms: Callable[[], int],
         forget: Callable[[ForgetCold], object],
         offloader: Offloader | None,
+        *,
+        pins: Pins,
     ) -> None:
         self.number = number
         self.directory = settings.directory
@@ -72,7 +76,7 @@ class Drive:
         self.error: OSError | None = None
         self.paused_until_s = 0.0
         self.written_bytes_s = 0.0
-        self.owed: asyncio.Future[None] | None = None
+        self.owed: asyncio.Future[bool] | None = None
         self.threads = IoThreads(DRIVE_THREADS)
         self.health = DriveHealth(self.directory, self.threads)
         self._new_store = partial(
@@ -82,19 +86,26 @@ class Drive:
                 on_lost=self._lost,
                 on_displaced=partial(self._lost, is_displaced=True),
                 on_failed=partial(self._fail, "record a delete"),
+                pins=replace(pins, among=self._pinned),
             ),
             threads=self.threads,
             offloader=offloader,
         )
         self.store = self._new_store(settings)
         self._forget = forget
+        self._pins = pins
         self._lock: DirectoryLock | None = None
         self._task: asyncio.Task[None] | None = None
 
     @property
     def is_current(self) -> bool:
-        """Whether a start could restore its blocks without undoing an acknowledged delete."""
-        return not self.health.has_failed and (self.owed is None or self.owed.done())
+        """Whether a start could restore its blocks without undoing an acknowledged delete.
+
+        With pins it stays current while it is behind; see `Drives.sync`.
+        """
+        if self.health.has_failed:
+            return False
+        return self.owed is None or self.owed.done() or self._pins.exist()
 
     def conditions(self) -> list[DriveCondition]:
         """Return what an operator should know about it."""
@@ -192,6 +203,9 @@ class Drive:
         lock, self._lock = self._lock, None
         if lock is not None and lock.release.alive:
             threading.Thread(target=lock.release, name="cold", daemon=True).start()
+
+    def _pinned(self, sequences: Sequence[int]) -> list[int]:
+        return self.sequences(self._pins.among(self.handles(sequences)))
 
     def _lost(self, sequences: Sequence[int], *, is_displaced: bool = False) -> None:
         self._forget(ForgetCold(self.handles(sequences), is_displaced=is_displaced))

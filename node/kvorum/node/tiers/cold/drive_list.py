@@ -11,9 +11,11 @@ from __future__ import annotations
 import json
 import secrets
 from collections.abc import Iterable, Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Final
 
+from kvorum.node.runtime.storage.state_ballast import state_ballast
 from kvorum.system.files import read_checksummed, sync_path, write_checksummed
 from kvorum.system.paths import exists
 
@@ -82,7 +84,7 @@ def _save(path: Path, magic: bytes, body: bytes) -> None:
     if exists(path) and read_checksummed(path, magic) == body:
         sync_path(path.parent)  # an earlier save may have failed just before this step
     else:
-        write_checksummed(path, magic, body)
+        state_ballast(path.parent).with_room(partial(write_checksummed, path, magic, body))
 
 
 def is_below_mount_point(inner_path: str, earlier_path: str) -> bool:

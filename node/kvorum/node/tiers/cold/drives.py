@@ -28,6 +28,7 @@ from kvorum.node.tiers.cold import health
 from kvorum.node.tiers.cold.drive import SEQUENCE_BITS, SEQUENCE_MASK, Drive
 from kvorum.node.tiers.cold.drive_list import DriveList
 from kvorum.node.tiers.cold.ownership import Claim
+from kvorum.node.tiers.cold.segments.pins import NO_PINS, Pins
 from kvorum.node.tiers.cold.segments.store import Offer, WriteItem
 from kvorum.node.tiers.cold.startup import check_share, open_drives
 from kvorum.node.tiers.counts import counts_by_name
@@ -50,13 +51,13 @@ class Drives:
     """The segment stores of a node, used as one. `forget` receives the records that are lost.
 
     Attributes:
-        is_stopping: whether the node is stopping, and so cannot wait for a suspended drive.
+        is_stopping: whether the node is stopping, and so waits for a suspended drive only for pins.
 
     Raises:
         InvalidArgumentError: `bytes_max` is too small.
     """
 
-    def __init__(
+    def __init__(  # noqa: PLR0913  # its collaborators
         self,
         directories: Sequence[Path],
         bytes_max: int,
@@ -65,14 +66,18 @@ class Drives:
         *,
         state_dir: Path,
         offloader: Offloader | None = None,
+        pins: Pins = NO_PINS,
     ) -> None:
         share_bytes = bytes_max // len(directories)
         check_share(share_bytes, bytes_max)
         settings = [SegmentSettings(directory=one, bytes_max=share_bytes) for one in directories]
-        self.all = [Drive(at, one, now_ms, forget, offloader) for at, one in enumerate(settings)]
+        self.all = [
+            Drive(at, one, now_ms, forget, offloader, pins=pins) for at, one in enumerate(settings)
+        ]
         self.is_stopping = False
         self._bytes_max = bytes_max
         self._forget = forget
+        self._pins = pins
         self._state_dir = state_dir.absolute()
         self._is_started = False
         self._listed: list[Drive] | None = None  # None while the saved list is unknown
@@ -157,9 +162,8 @@ class Drives:
     def writable(self, now_s: float) -> list[Drive]:
         """Return the drives that take new blocks."""
         in_use = (drive for drive in self.all if drive.health.fault is None)
-        return [
-            one for one in in_use if one.paused_until_s <= now_s and one.store.space.limit_bytes
-        ]
+        with_room = (x for x in in_use if x.store.space.limit_bytes and not x.store.is_blocked)
+        return [one for one in with_room if one.paused_until_s <= now_s]
 
     def slots_of(self, drive: Drive, now_s: float) -> bytes | None:
         """Return one byte per slot, nonzero for those of `drive`; None if it takes no blocks."""
@@ -231,25 +235,31 @@ class Drives:
         pending = (drive.store.retention.removals.pending for drive in self.working)
         return any(pending) or self._listed != self._current()
 
-    async def sync(self, timeout_s: float) -> None:
-        """Wait until no drop so far can be undone by a restart.
+    async def sync(self, timeout_s: float) -> bool:
+        """Wait for the drops so far; return whether a start would find none of their records.
 
         A drive that is more than `timeout_s` behind is taken off the `DriveList` until it catches
         up. It then delays no delete, and loses its blocks only if the node stops meanwhile.
+        On a node with pins it stays on the list, and the result is False. The node's own logs must
+        then be applied at the next start, as they are for the drops just before a crash.
 
         Raises:
             ColdDiskError: the list cannot be saved.
         """
 
-        async def sync_one(drive: Drive) -> None:
+        async def sync_one(drive: Drive) -> bool:
             removals = drive.store.retention.removals
-            if (pending := removals.pending) is not None:
-                await asyncio.wait([pending], timeout=max(timeout_s - removals.lag_s, 0.0))
-                if not pending.done():
-                    drive.owed = removals.pending
+            if (pending := removals.pending) is None:
+                return True
+            await asyncio.wait([pending], timeout=max(timeout_s - removals.lag_s, 0.0))
+            if pending.done():
+                return pending.result()
+            drive.owed = removals.pending
+            return not drive.is_current
 
-        await asyncio.gather(*map(sync_one, self.working))
-        await self._save_list()
+        are_durable = await asyncio.gather(*map(sync_one, self.working))
+        await self.save_list()
+        return all(are_durable)
 
     def status(self) -> dict[str, int]:
         """Return the gauges of the working drives and the counters of all."""
@@ -303,7 +313,7 @@ class Drives:
 
     def _fail_s(self, drive: Drive) -> float:
         """Return how long a drive may stay suspended."""
-        if self.is_stopping and not drive.health.is_responsive:
+        if self.is_stopping and not drive.health.is_responsive and not self._pins.exist():
             return 0.0
         if not self._is_started or drive.store.is_restoring:
             return health.FAIL_AT_START_S
@@ -314,9 +324,10 @@ class Drives:
 
     async def _try_save_list(self) -> None:
         with contextlib.suppress(ColdDiskError):  # deletes fail until a later attempt succeeds
-            await self._save_list()
+            await self.save_list()
 
-    async def _save_list(self) -> None:
+    async def save_list(self) -> None:
+        """Record which drives a start may restore; raises `ColdDiskError`."""
         async with self._saving:
             current = self._current()
             if current == self._listed:

@@ -21,6 +21,7 @@ from kvorum.core.status.disk_status import DriveCondition
 from kvorum.node.runtime.process import wait_for_event
 from kvorum.node.tiers.cold.segments.store import SegmentStore
 from kvorum.node.tiers.cold.segments.threads import RATE_BYTES_S_MIN, IoThreads
+from kvorum.node.tiers.errors import EXHAUSTED_ERRNOS
 from kvorum.system import periodic
 from kvorum.system.files import NO_SPACE_ERRNOS
 
@@ -34,7 +35,7 @@ FAIL_AT_START_S: Final = 10.0
 """The same while the node waits for the drive to become ready."""
 CHECK_S: Final = 1.0
 _PROBE_BYTES: Final = 4 << 20
-_NOT_THE_DRIVE: Final = NO_SPACE_ERRNOS | {errno.EMFILE, errno.ENFILE, errno.ENOMEM}
+_NOT_THE_DRIVE: Final = NO_SPACE_ERRNOS | EXHAUSTED_ERRNOS
 _UNRESPONSIVE: Final = (DriveCondition.HUNG, DriveCondition.SLOW)
 _BY_ERRNO: Final = {errno.EROFS: DriveCondition.READ_ONLY, errno.ENOENT: DriveCondition.ABSENT}
 

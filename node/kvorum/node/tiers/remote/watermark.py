@@ -5,10 +5,12 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+from functools import partial
 from pathlib import Path
 from typing import Final
 
 from kvorum.core.errors import InvalidArgumentError
+from kvorum.node.runtime.storage.state_ballast import state_ballast
 from kvorum.node.tiers.cold.drive import Drive
 from kvorum.node.tiers.errors import disk_error
 from kvorum.system.files import atomic_write, sync_path
@@ -32,6 +34,7 @@ class DeleteWatermark:
     def __init__(self, directory: Path) -> None:
         self._marker = directory / _MARKER
         self._file = directory / _FLOOR
+        self._ballast = state_ballast(directory)
         self._mark = 0  # nonzero while marked, and different for each marker
         self._last_mark = 0
         self._synced_mark = 0
@@ -51,7 +54,7 @@ class DeleteWatermark:
                 self.floor_ms = int(self._file.read_text())
             if exists(self._marker):
                 self.raise_to(now_ms)
-                self._write(self.floor_ms, is_marked=False)
+                self._ballast.with_room(partial(self._write, self.floor_ms, is_marked=False))
                 self._marker.unlink()
         except (OSError, ValueError) as error:
             raise InvalidArgumentError(
@@ -103,7 +106,8 @@ class DeleteWatermark:
                 return
             mark, floor_ms = self._mark, self.floor_ms
             try:
-                await asyncio.to_thread(self._write, floor_ms, is_marked=bool(mark))
+                write = partial(self._write, floor_ms, is_marked=bool(mark))
+                await asyncio.to_thread(self._ballast.with_room, write)
             except OSError as error:
                 if not self._is_failing:
                     _LOG.warning("cannot sync the delete watermark: %s", error)

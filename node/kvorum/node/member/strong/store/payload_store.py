@@ -33,6 +33,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final, NamedTuple, TypeVar
 
+from kvorum.consensus.machines.shard.named_values import NAMED_SIZE_MAX
 from kvorum.core import error_fields
 from kvorum.core.errors import (
     ArenaFullError,
@@ -81,6 +82,11 @@ CHUNK_BYTES: Final = 1 << 20
 _THREADS: Final = 4
 DISK_RESERVE_BYTES: Final = 96 << 20
 """Free disk space that payloads leave for the logs."""
+_BALLAST_BYTES_MAX: Final = NAMED_SIZE_MAX + (1 << 20)
+"""Holds the largest value with its header."""
+_BALLAST_STEP_BYTES: Final = 16 << 20
+_BALLAST_FACTOR: Final = 8
+"""A store's ballast is so many times its content, because a replaced value is not freed at once."""
 _FREE_SPACE_S: Final = 0.1
 _FULL_S: Final = 30.0
 
@@ -90,7 +96,8 @@ T = TypeVar("T")
 class IncomingPayload:
     """A payload being written. `disk_bytes` is the space reserved for its record."""
 
-    def __init__(self, payload: Payload) -> None:
+    def __init__(self, payload: Payload, *, frees_space: bool) -> None:
+        self.frees_space = frees_space
         self.payload = payload
         self.written = 0
         self.offset = head_bytes(payload)
@@ -119,6 +126,7 @@ class PayloadStore:
         failure: the disk error that stopped writes, or None.
         index: payload locations; only the store adds or removes entries.
         write_payloads: sends a request of `copy_in` to the data process.
+        replaces_larger: whether a payload will replace a larger one. A full store or disk takes it.
     """
 
     def __init__(self, segments: Segments, capacity_bytes: int) -> None:
@@ -129,6 +137,7 @@ class PayloadStore:
         self.failure: PayloadDiskError | None = None
         self.index = PayloadIndex()
         self.write_payloads: Callable[[WritePayloads], Awaitable[tuple[bytes, ...] | int]]
+        self.replaces_larger: Callable[[Payload], bool] = lambda _: False
         self._copies: set[asyncio.Future[Any]] = set()
         self._segments = segments
         self._pool = ThreadPoolExecutor(_THREADS, thread_name_prefix="payload")
@@ -153,8 +162,10 @@ class PayloadStore:
         store = cls(segments, capacity_bytes)
         try:
             store._checkpoints.changed(store.index, await store.run_in_thread(store._rebuild))
+            await store.keep_ballast()
             if not capacity_bytes:
-                store.capacity_bytes = (shutil.disk_usage(path).free + store.used_bytes) // 2
+                own_bytes = store.used_bytes + segments.ballast.size_bytes
+                store.capacity_bytes = (shutil.disk_usage(path).free + own_bytes) // 2
         except BaseException:
             await store.close()
             raise
@@ -211,15 +222,16 @@ class PayloadStore:
             PayloadDiskError: the disk has failed.
         """
         self._check_disk()
-        incoming = IncomingPayload(payload)
-        if not self._disk_has_room(incoming.disk_bytes):
+        incoming = IncomingPayload(payload, frees_space=self.replaces_larger(payload))
+        if not self._disk_has_room(incoming.disk_bytes) and not incoming.frees_space:
             self._refused_s = time.monotonic()
             raise ArenaFullError(
                 "the disk is almost full",
                 field=error_fields.STATE_DIR,
                 limit=f"{DISK_RESERVE_BYTES} bytes free",
             )
-        if self.used_bytes + incoming.disk_bytes > self.capacity_bytes:
+        excess_bytes_max = _BALLAST_BYTES_MAX if incoming.frees_space else 0
+        if self.used_bytes + incoming.disk_bytes > self.capacity_bytes + excess_bytes_max:
             self._refused_s = time.monotonic()
             raise ArenaFullError(
                 f"payload store is full: {self.used_bytes} bytes used, {incoming.disk_bytes} "
@@ -230,6 +242,21 @@ class PayloadStore:
         self.used_bytes += incoming.disk_bytes
         self._free_bytes -= incoming.disk_bytes
         return incoming
+
+    @property
+    def _ballast_bytes(self) -> int:
+        steps = -(-_BALLAST_FACTOR * self.used_bytes // _BALLAST_STEP_BYTES)
+        return min(steps * _BALLAST_STEP_BYTES, _BALLAST_BYTES_MAX)
+
+    async def keep_ballast(self) -> None:
+        """Fit the ballast to the content, and refill it."""
+        self._segments.ballast.target_bytes = self._ballast_bytes
+        await self.run_in_thread(self._segments.ballast.refill)
+
+    def is_short_of(self, size_bytes: int) -> bool:
+        """Return whether a payload of this size had no room at the last `begin`."""
+        is_full = self.used_bytes + size_bytes > self.capacity_bytes
+        return is_full or self._free_bytes - size_bytes < DISK_RESERVE_BYTES
 
     def _disk_has_room(self, size_bytes: int) -> bool:
         if time.monotonic() >= self._measured_s + _FREE_SPACE_S:
@@ -285,7 +312,7 @@ class PayloadStore:
             if verify is not None:
                 verify()
             if incoming.extent is None:
-                incoming.extent = self._segments.reserve(incoming.offset + size)
+                incoming.extent = self._reserve(incoming)
                 incoming.fd = self._segments.open(incoming.extent.segment)
             with disk_errors("write a payload"):
                 write_all(incoming.fd, [data], incoming.extent.offset + incoming.offset + start)
@@ -295,6 +322,9 @@ class PayloadStore:
             await asyncio.wrap_future(incoming.busy)
         except PayloadDiskError as error:
             raise self._fail(error) from error
+
+    def _reserve(self, incoming: IncomingPayload) -> Extent:
+        return self._segments.reserve(incoming.disk_bytes, frees_space=incoming.frees_space)
 
     async def finish(self, incoming: IncomingPayload, digest: bytes) -> None:
         """Make a payload durable.
@@ -315,7 +345,12 @@ class PayloadStore:
             )
         incoming.is_closed = True
         record = CompletedPayload(
-            payload, incoming.offset, incoming.held, incoming.extent, incoming.fd
+            payload,
+            incoming.offset,
+            incoming.held,
+            incoming.extent,
+            incoming.fd,
+            incoming.frees_space,
         )
         if (error := await self._group_commit.submit(record)) is not None:
             raise error
@@ -358,7 +393,7 @@ class PayloadStore:
         def reserve() -> None:
             for incoming in batch:
                 size = incoming.payload.size_bytes
-                extent = incoming.extent = self._segments.reserve(incoming.offset + size)
+                extent = incoming.extent = self._reserve(incoming)
                 if extent.segment not in fds:  # before the writes, so that a sync sees their errors
                     incoming.fd = fds[extent.segment] = self._segments.open(extent.segment)
                 ranges.append(FileRange(extent.segment, extent.offset + incoming.offset, size))
@@ -397,7 +432,10 @@ class PayloadStore:
                 f"cannot write payloads: {error}", field=error_fields.STATE_DIR
             )
             results = [CommitResult(None, failed)] * len(records)
-        return list(map(self._apply_result, records, results))
+        errors = list(map(self._apply_result, records, results))
+        if self._ballast_bytes > self._segments.ballast.target_bytes:
+            await self.keep_ballast()
+        return errors
 
     def _apply_result(self, record: CompletedPayload, outcome: CommitResult) -> KvorumError | None:
         """Add a committed payload to the index, or return its error."""

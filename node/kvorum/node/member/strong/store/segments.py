@@ -20,6 +20,7 @@ import threading
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
+from functools import partial
 from itertools import groupby
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -37,6 +38,7 @@ from kvorum.node.member.strong.payload import (
 )
 from kvorum.node.member.strong.store.index import Extent
 from kvorum.node.runtime.storage.payload_paths import SUFFIX, segment_path
+from kvorum.system.ballast import Ballast
 from kvorum.system.files import NO_SPACE_ERRNOS, errno_name, read_all, sync_path, write_all
 
 _KEEP_SIZE: Final = 1  # from linux/falloc.h
@@ -114,6 +116,7 @@ class CompletedPayload(NamedTuple):
         extent: its location, if it is written.
         fd: the descriptor used for the writes, which must also be synced so that write errors are
             seen. `commit` closes it.
+        frees_space: see `Segments.reserve`.
     """
 
     payload: Payload
@@ -121,6 +124,7 @@ class CompletedPayload(NamedTuple):
     data: memoryview | None = None
     extent: Extent | None = None
     fd: int = -1
+    frees_space: bool = False
 
 
 class CommitResult(NamedTuple):
@@ -133,12 +137,16 @@ class CommitResult(NamedTuple):
 class Segments:
     """The segment files in one directory, which is created if needed and locked.
 
+    Attributes:
+        ballast: space for the writes that free more than they take.
+
     Raises:
         PayloadDiskError: the directory is unusable or locked by another process.
     """
 
     def __init__(self, path: Path) -> None:
         self.path = path
+        self.ballast = Ballast(path, 0)
         self._lock = threading.Lock()
         self._salts: dict[int, int] = {}
         self._live: Counter[int] = Counter()  # records per segment, including reserved ones
@@ -176,15 +184,21 @@ class Segments:
 
     # Space
 
-    def reserve(self, size_bytes: int) -> Extent:
+    def reserve(self, size_bytes: int, *, frees_space: bool = False) -> Extent:
         """Reserve space for a record; `free` releases it.
+
+        If it `frees_space`, by replacing a larger one, it may use the ballast.
 
         Raises:
             ArenaFullError: the disk is full.
             PayloadDiskError: the disk failed.
         """
-        granules = -(-size_bytes // GRANULE_BYTES)
-        with self._lock, disk_errors("reserve space for a payload"):
+        reserve = partial(self._reserve, -(-size_bytes // GRANULE_BYTES))
+        with disk_errors("reserve space for a payload"):
+            return self.ballast.with_room(reserve, size_bytes) if frees_space else reserve()
+
+    def _reserve(self, granules: int) -> Extent:
+        with self._lock:
             if not self._active or (self._end > 1 and self._end + granules > SEGMENT_GRANULES):
                 self._close_active()
                 self._create_segment()
@@ -225,7 +239,11 @@ class Segments:
                 disk_errors("remove payloads"),
             ):
                 for extent in removed:
-                    punch_hole(fd, extent.offset, extent.disk_bytes)
+                    # Splitting an extent of the file system can need space.
+                    self.ballast.with_room(
+                        partial(punch_hole, fd, extent.offset, extent.disk_bytes)
+                    )
+        self.ballast.refill()
 
     def _close_active(self) -> None:
         """Close the active segment, trimming it or deleting it if it is empty."""
@@ -329,7 +347,8 @@ class Segments:
         extent, fd, pieces = record.extent, record.fd, []
         try:
             if extent is None:
-                extent = self.reserve(record.offset + record.payload.size_bytes)
+                size_bytes = record.offset + record.payload.size_bytes
+                extent = self.reserve(size_bytes, frees_space=record.frees_space)
                 if extent.segment not in files:
                     files[extent.segment] = self.open(extent.segment)
                 fd, pieces = files[extent.segment], [record.data or memoryview(b"")]

@@ -6,7 +6,7 @@ A record costs one dict entry and eight array bytes here; the engine holds its o
 from __future__ import annotations
 
 from array import array
-from collections.abc import Iterator, Sequence
+from collections.abc import Container, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -135,11 +135,16 @@ class Catalog:
         places, number = self._locations, segment.number
         return [one for one in segment.sequences if places.get(one, 0) >> 2 * _BITS == number]
 
-    def close(self, segment: Segment) -> list[int]:
-        """Remove a segment and return its live records."""
+    def remove_live(self, segment: Segment) -> list[int]:
+        """Mark the live records of a segment as dead, and return them."""
         lost = self.live(segment)
         for sequence in lost:
             self.remove(sequence)
+        return lost
+
+    def close(self, segment: Segment) -> list[int]:
+        """Remove a segment and return its live records."""
+        lost = self.remove_live(segment)
         del self.segments[segment.number]
         self.file_bytes -= segment.file_bytes
         return lost
@@ -148,10 +153,10 @@ class Catalog:
         """Yield the closed segments."""
         return (one for one in self.segments.values() if one.closed)
 
-    def least_valuable(self, exclude: int = 0) -> Segment | None:
+    def least_valuable(self, excluded: Container[int] = ()) -> Segment | None:
         """Return the closed segment to evict first: an empty one, else the oldest."""
         return min(
-            (one for one in self.closed() if one.number != exclude),
+            (one for one in self.closed() if one.number not in excluded),
             key=lambda one: (one.pending or one.live_granules > 0, one.used_ms, one.number),
             default=None,
         )

@@ -3,6 +3,9 @@
 Both copy the records that stay to the active file. The old file is removed only after the copies
 and all tombstones are durable. A crash therefore leaves each record once or twice under one
 sequence number, with its tombstones.
+
+A file with pinned records that cannot be copied stays. Its other records are erased in place, which
+needs no space.
 """
 
 from __future__ import annotations
@@ -16,13 +19,14 @@ from kvorum.core.errors import ChecksumError
 from kvorum.core.pacing.rate_limiter import RateLimiter
 from kvorum.node.runtime.process import wait_for_event
 from kvorum.node.tiers.cold.segments.catalog import Segment
+from kvorum.node.tiers.cold.segments.erasure import Eraser
 from kvorum.node.tiers.cold.segments.format import pack_record
 from kvorum.node.tiers.cold.segments.io import FileSource, RecordLocation, SegmentDirectory
 from kvorum.node.tiers.cold.segments.recovery import read_segment
 from kvorum.node.tiers.cold.segments.retention import SegmentRetention
 from kvorum.node.tiers.cold.segments.threads import IoThreads
 from kvorum.node.tiers.cold.segments.writer import WriteJob, WriteQueue
-from kvorum.node.tiers.errors import AbandonedError
+from kvorum.node.tiers.errors import AbandonedError, disk_error
 from kvorum.node.tiers.settings import GRANULE_BYTES, SegmentSettings
 
 InUse: TypeAlias = "Callable[[Sequence[int], int | None], Sequence[int]]"
@@ -35,6 +39,10 @@ _BATCH_BYTES: Final = 4 << 20
 _PERIOD_S: Final = 0.25
 _SPARED_MAX: Final = 64
 """Files that one `reclaim` may spare; after that, the drive is too small for the blocks in use."""
+_ERASE_S_MAX: Final = 1.0
+_BLOCKED_PAUSE_FACTOR: Final = 20
+"""Evictions that find only pins take at most a twentieth of the time."""
+_BLOCKED_S_MAX: Final = 10.0
 
 
 class SparePolicy:
@@ -71,13 +79,16 @@ class Compactor:
         retention: SegmentRetention,
         queue: WriteQueue,
         threads: IoThreads,
+        eraser: Eraser,
     ) -> None:
         self._settings = settings
         self._retention = retention
         self._queue = queue
         self._threads = threads
         self._moving = asyncio.Lock()
+        self._eraser = eraser
         self._is_urgent = False
+        self._blocked_until_s: float | None = None
         self._closing = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
 
@@ -95,10 +106,13 @@ class Compactor:
             await asyncio.shield(self._task)
 
     async def compact(self) -> int:
-        """Compact the sparsest segment if it is sparse enough; return the bytes copied."""
+        """Compact the sparsest segment if it is sparse enough and fits; return the bytes copied."""
         catalog = self._retention.catalog
         segment = catalog.sparsest(self._settings.compact_below)
         if segment is None or self._moving.locked():
+            return 0
+        space = self._retention.space
+        if space.is_reduced and segment.live_granules * GRANULE_BYTES >= space.free_bytes:
             return 0
         async with self._moving:
             copied = await self._move(segment.number, catalog.live(segment))
@@ -112,16 +126,24 @@ class Compactor:
         A file in which they take more than half is spared, and otherwise they are copied. So a
         block is written at most twice on average. Without `in_use`, it evicts nothing.
         """
-        if not self.is_full:
+        if not self.is_full or time.monotonic() < (self._blocked_until_s or 0.0):
             return
+        # An eviction costs a whole file, maybe of a tenant other than the one that is at its quota.
+        if self._retention.unerased_bytes >= self._retention.space.segment_bytes // 8:
+            await self._eraser.erase(_ERASE_S_MAX)
         self._is_urgent = True
         try:
             async with self._moving:
                 await self._compact_until_room()
                 if in_use is not None:
-                    await self._evict_until_room(in_use, now_ms)
+                    await self._evict(in_use, now_ms)
         finally:
             self._is_urgent = False
+
+    @property
+    def is_blocked(self) -> bool:
+        """Whether it is full, and the last eviction has found only pinned records."""
+        return self._blocked_until_s is not None and self.is_full
 
     @property
     def is_full(self) -> bool:
@@ -153,25 +175,44 @@ class Compactor:
                 await self._move(segment.number, catalog.live(segment))
                 self._retention.remove_if_empty(segment.number)
 
-    async def _evict_until_room(self, in_use: InUse, now_ms: int) -> None:
-        catalog = self._retention.catalog
+    async def _evict(self, in_use: InUse, now_ms: int) -> None:
+        if self._retention.pins.are_unknown():
+            return
+        began_s = time.thread_time()
+        has_pins = await self._evict_until_room(in_use, now_ms)
+        self._blocked_until_s = None
+        if has_pins and self.is_full:
+            pause_s = min(_BLOCKED_PAUSE_FACTOR * (time.thread_time() - began_s), _BLOCKED_S_MAX)
+            self._blocked_until_s = time.monotonic() + pause_s
+
+    async def _evict_until_room(self, in_use: InUse, now_ms: int) -> bool:
+        """Return whether a file has stayed for its pins."""
+        retention, catalog = self._retention, self._retention.catalog
+        stayed: set[int] = set()
         oldest = catalog.least_valuable()
         since_ms = (min(one.used_ms for one in catalog.closed()) + now_ms) // 2 if oldest else 0
         spares = SparePolicy(len(catalog.segments), in_use)
-        while self.is_full and (victim := catalog.least_valuable()) is not None:
-            wanted = in_use(catalog.live(victim), since_ms)
+        while self.is_full and (victim := catalog.least_valuable(stayed)) is not None:
+            live = catalog.live(victim)
+            wanted = in_use(live, since_ms)
             kept = self._movable(victim, wanted)
             if spares.should_spare(wanted[len(kept) :]):
                 newest_ms = max(one.used_ms for one in catalog.segments.values())
                 victim.used_ms = newest_ms + 1
                 await asyncio.sleep(0)
                 continue
-            if kept:
+            if kept and set(kept).issuperset(retention.pins.among(live)):
                 await self._move(victim.number, kept)
             if self._closing.is_set():
-                return
-            self._retention.remove_segment(victim.number, is_displaced=True)
+                break
+            if retention.has_pins(victim):  # too many, or their copy has failed, or they are new
+                stayed.add(victim.number)
+                retention.displace_unpinned(victim)
+                await self._eraser.erase(_ERASE_S_MAX)
+            else:
+                retention.remove_segment(victim.number, is_displaced=True)
             await asyncio.sleep(0)
+        return bool(stayed)
 
     def _movable_bytes(self, segment: Segment) -> int:
         """Return how much of a file may be copied: half, if the file system has that much free."""
@@ -213,8 +254,12 @@ class Compactor:
         return copied
 
     async def _copy_all(self, number: int, sequences: set[int]) -> int:
-        jobs = await self._threads.run(_jobs, self._retention.disk, number, sequences)
-        for sequence in sequences - {job.record.sequence for job in jobs}:
+        jobs, error = await self._threads.run(_jobs, self._retention.disk, number, sequences)
+        unreadable = sequences - {job.record.sequence for job in jobs}
+        if error is not None:  # which says nothing about the records themselves
+            self._retention.count_error(disk_error(error, "read a segment"))
+            unreadable.difference_update(self._retention.pinned(list(unreadable)))
+        for sequence in unreadable:
             self._retention.drop_unreadable(sequence)
         limiter = RateLimiter(self._settings.compact_bytes_s)
         copied, batch, size = 0, list[WriteJob](), 0
@@ -237,12 +282,14 @@ class Compactor:
                 self._retention.drop_unreadable(job.record.sequence)
 
 
-def _jobs(disk: SegmentDirectory, number: int, live: set[int]) -> list[WriteJob]:
-    jobs = []
-    for starts, _, rows in read_segment(disk, number).pieces:
+def _jobs(
+    disk: SegmentDirectory, number: int, live: set[int]
+) -> tuple[list[WriteJob], OSError | None]:
+    jobs, found = [], read_segment(disk, number)
+    for starts, _, rows in found.pieces:
         for position, sequence in enumerate(rows.handles):
             if sequence in live:
                 record, header = pack_record(rows.block(position), sequence, rows.recoded[position])
                 place = RecordLocation(number, starts[position], record.granules)
                 jobs.append(WriteJob(record, header, FileSource(disk, place)))
-    return jobs
+    return jobs, found.error

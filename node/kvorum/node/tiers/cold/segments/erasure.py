@@ -14,7 +14,6 @@ from kvorum.node.runtime.process import wait_for_event
 from kvorum.node.tiers.cold.segments.io import erase_records
 from kvorum.node.tiers.cold.segments.retention import SegmentRetention
 from kvorum.node.tiers.cold.segments.threads import IoThreads
-from kvorum.node.tiers.errors import disk_error
 
 PERIOD_S: Final = 1.0
 """Pause between passes. Records share a sync, and a file that empties meanwhile needs no holes."""
@@ -54,6 +53,7 @@ class Eraser:
         """Erase the records that were dropped so far, starting no step after `timeout_s`."""
         began_s, unerased = time.monotonic(), self._retention.unerased
         # Without its tombstone, an erased record would be restored and then count as corrupt.
+        # If the tombstone has failed, it goes on all the same, which may give that one room.
         await self._retention.removals.sync()
         for number in list(unerased):
             while number in unerased and unerased[number][0].since_s <= began_s:
@@ -61,7 +61,8 @@ class Eraser:
                 if is_stopped or time.monotonic() > began_s + timeout_s:
                     return
                 async with self._erasing:
-                    await self._step(number, began_s)
+                    if not await self._step(number, began_s):
+                        break
 
     async def _run(self) -> None:
         wake = self._retention.wake_eraser
@@ -73,20 +74,21 @@ class Eraser:
                 return
             await self.erase()
 
-    async def _step(self, number: int, until_s: float) -> None:
+    async def _step(self, number: int, until_s: float) -> bool:
+        """Erase a file's next records; return False if they have to wait for the next pass."""
         retention = self._retention
         first = retention.unerased.get(number, [])[:_STEP_RECORDS]
         places = [dropped.place for dropped in first if dropped.since_s <= until_s]
         if not places:
-            return
+            return True
         try:
             hole_bytes = await self._threads.run(erase_records, retention.disk, number, places)
         except OSError as error:
             if number in retention.unerased:  # otherwise the file was removed meanwhile
-                retention.count_error(disk_error(error, "erase a record"))
-                retention.remove_segment(number)
-        else:
-            retention.mark_erased(number, len(places), hole_bytes)
+                retention.give_up_segment(number, error)
+            return False
+        retention.mark_erased(number, len(places), hole_bytes)
+        return True
 
 
 class ErasureLag:

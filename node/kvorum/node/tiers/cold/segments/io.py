@@ -13,6 +13,7 @@ import mmap
 import os
 import threading
 from collections.abc import Iterator, Sequence
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
@@ -25,6 +26,7 @@ from kvorum.node.tiers.cold.segments.threads import report_progress, transfer
 from kvorum.node.tiers.errors import ColdDiskError, disk_error
 from kvorum.node.tiers.parts import check_part, copy, verify_sums
 from kvorum.node.tiers.settings import GRANULE_BYTES
+from kvorum.system.ballast import Ballast
 from kvorum.system.files import NO_SPACE_ERRNOS, punch_hole, read_all, sync_path, write_all
 
 if TYPE_CHECKING:
@@ -57,9 +59,13 @@ class SegmentDirectory:
     """The files of one directory, opened with `O_DIRECT` if `is_direct`. Methods raise `OSError`.
 
     No segment stays open between calls, so a drive that has failed can be unmounted.
+
+    Attributes:
+        ballast: space for the removal of records from a full drive.
     """
 
-    def __init__(self, directory: Path, *, is_direct: bool) -> None:
+    def __init__(self, directory: Path, *, is_direct: bool, ballast_bytes: int = 0) -> None:
+        self.ballast = Ballast(directory, ballast_bytes)
         self.directory = directory
         self.is_direct = is_direct
 
@@ -98,6 +104,12 @@ class SegmentDirectory:
         finally:
             os.close(fd)
 
+    def truncate(self, number: int, length_bytes: int) -> None:
+        """Durably shorten a segment."""
+        with self.writing(number) as fd:
+            os.ftruncate(fd, length_bytes)
+            self.sync(fd)
+
     def unlink(self, number: int) -> None:
         """Remove a segment, and only then its tombstones."""
         self.path(number).unlink(missing_ok=True)
@@ -118,6 +130,7 @@ class SegmentDirectory:
     def measure(self) -> tuple[int, int]:
         """Return the file system's size and free bytes; raise if it is absent or read-only."""
         self.check_present()
+        self.ballast.refill()  # first, so that its space does not count as free
         usage = os.statvfs(self.directory)
         if usage.f_flag & os.ST_RDONLY:
             raise OSError(errno.EROFS, os.strerror(errno.EROFS))
@@ -368,7 +381,7 @@ def erase_records(disk: SegmentDirectory, number: int, places: Sequence[RecordLo
     with disk.writing(number) as fd:
         before = os.fstat(fd)
         for place in places:
-            _erase(fd, place)
+            disk.ballast.with_room(partial(_erase, fd, place))
         with contextlib.suppress(PermissionError):  # only the file's owner may set its times
             os.utime(fd, ns=(before.st_atime_ns, before.st_mtime_ns))  # they order the evictions
         disk.sync(fd)

@@ -45,7 +45,7 @@ from kvorum.node.tiers.cold.segments.io import (
 from kvorum.node.tiers.cold.segments.reader import ReadRequest, read_records
 from kvorum.node.tiers.cold.segments.removals import ERASED, TOMBSTONE_BYTES, read_tombstones
 from kvorum.node.tiers.cold.segments.threads import report_progress
-from kvorum.node.tiers.errors import ColdDiskError, DirectoryInUseError
+from kvorum.node.tiers.errors import EXHAUSTED_ERRNOS, ColdDiskError, DirectoryInUseError
 from kvorum.node.tiers.settings import GRANULE_BYTES
 from kvorum.system.files import sync_path
 
@@ -259,7 +259,10 @@ def _is_intact(disk: SegmentDirectory, place: RecordLocation, record: Record) ->
     for size in record.part_bytes:
         targets.append(memory[start : start + size])
         start += padded(size)
-    return read_records(disk, [ReadRequest(place, record, targets)]) == [None]
+    (outcome,) = read_records(disk, [ReadRequest(place, record, targets)])
+    if isinstance(outcome, OSError) and outcome.errno in EXHAUSTED_ERRNOS:
+        raise outcome
+    return outcome is None
 
 
 def _close(

@@ -1,4 +1,8 @@
-"""Decides which records and segment files leave a drive. Its threads then change the files."""
+"""Decides which records and segment files leave a drive. Its threads then change the files.
+
+A pinned record leaves only by `drop`, or because it is corrupt. No lack of space and no failed
+write removes it, or its file.
+"""
 
 from __future__ import annotations
 
@@ -11,10 +15,16 @@ from typing import NamedTuple
 from kvorum.core.errors import KvorumError
 from kvorum.node.tiers.cold.segments.catalog import Catalog, Segment, SegmentCounters
 from kvorum.node.tiers.cold.segments.io import RecordLocation, SegmentDirectory
+from kvorum.node.tiers.cold.segments.pins import NO_PINS, Pins
 from kvorum.node.tiers.cold.segments.removals import ERASED, TOMBSTONE_BYTES, Removals
 from kvorum.node.tiers.cold.segments.space import SpaceLimit
 from kvorum.node.tiers.cold.segments.threads import IoThreads
-from kvorum.node.tiers.errors import ColdSpaceError, DriveUnavailableError, disk_error
+from kvorum.node.tiers.errors import (
+    AbandonedError,
+    ColdSpaceError,
+    DriveUnavailableError,
+    disk_error,
+)
 from kvorum.node.tiers.settings import GRANULE_BYTES, SegmentSettings
 
 
@@ -33,11 +43,13 @@ class LossListener:
         on_lost: receives the handles of records that disappear without a `drop`.
         on_displaced: receives instead those that are removed to make room.
         on_failed: called if dropped records may remain on the drive.
+        pins: the records that it must keep.
     """
 
     on_lost: Callable[[Sequence[int]], None]
     on_displaced: Callable[[Sequence[int]], None]
     on_failed: Callable[[OSError], None]
+    pins: Pins = NO_PINS
 
 
 class SegmentRetention:
@@ -64,9 +76,12 @@ class SegmentRetention:
     ) -> None:
         self.catalog = Catalog()
         self.counters = SegmentCounters()
-        self.disk = SegmentDirectory(settings.directory, is_direct=False)
+        self.disk = SegmentDirectory(
+            settings.directory, is_direct=False, ballast_bytes=settings.ballast_bytes
+        )
+        self.pins = listener.pins
         self.space = SpaceLimit(settings)
-        self.removals = Removals(self.disk, threads, self._on_unwritable, self._on_unremovable)
+        self.removals = Removals(self.disk, threads, self)
         self.unerased: dict[int, list[Dropped]] = {}
         self.unerased_bytes = 0
         self.writing_to = 0
@@ -133,6 +148,30 @@ class SegmentRetention:
         if number != self.compacting:
             self.remove_segment(number)
 
+    def truncate(self, number: int, length_bytes: int) -> None:
+        """Queue the removal of what a failed write has left in a segment."""
+        if self._exists(number):
+            self.removals.truncate(number, length_bytes)
+
+    def pinned(self, sequences: Sequence[int]) -> Sequence[int]:
+        """Return those of some records that may be pinned."""
+        return sequences if self.pins.are_unknown() else self.pins.among(sequences)
+
+    def has_pins(self, segment: Segment) -> bool:
+        """Return whether a segment may hold a pinned record."""
+        if not self.pins.exist():
+            return False
+        return self.pins.are_unknown() or bool(self.pins.among(self.catalog.live(segment)))
+
+    def displace_unpinned(self, segment: Segment) -> None:
+        """Evict the records of a segment that has to stay. Their erasure frees the space."""
+        live = self.catalog.live(segment)
+        pinned = set(self.pins.among(live))
+        displaced = [sequence for sequence in live if sequence not in pinned]
+        for sequence in displaced:
+            self.drop(sequence)
+        self._report_lost(displaced, is_displaced=True)
+
     def remove_segment(self, number: int, *, is_displaced: bool = False) -> None:
         """Remove a segment and report its live records to `on_lost` or `on_displaced`."""
         segment = self.catalog.segments.get(number)
@@ -141,12 +180,12 @@ class SegmentRetention:
         self._dequeue(number)
         self.removals.unlink(number, segment.file_bytes)
         if number == self.writing_to:
+            # It stays in the catalog until its batch ends, but no pin may count on its records.
             self.active_lost = True
-            return
-        lost = self.catalog.close(segment)
-        if lost:
-            self.counters.lost_records += len(lost)
-            (self._listener.on_displaced if is_displaced else self._listener.on_lost)(lost)
+            lost = self.catalog.remove_live(segment)
+        else:
+            lost = self.catalog.close(segment)
+        self._report_lost(lost, is_displaced=is_displaced)
 
     def make_room(self, size: int) -> None:
         """Evict segments until `size` more bytes fit the quota, or raise `ColdSpaceError`."""
@@ -160,11 +199,31 @@ class SegmentRetention:
                 )
 
     def evict(self) -> bool:
-        """Remove the least valuable segment; return whether there was one."""
-        victim = self.catalog.least_valuable(exclude=self.compacting)
-        if victim is not None:
-            self.remove_segment(victim.number, is_displaced=True)
-        return victim is not None
+        """Remove the least valuable segment without pins; return whether there was one."""
+        excluded = {self.compacting}
+        while (victim := self.catalog.least_valuable(excluded)) is not None:
+            if not self.has_pins(victim):
+                self.remove_segment(victim.number, is_displaced=True)
+                return True
+            excluded.add(victim.number)
+        return False
+
+    def give_up_segment(self, number: int, error: OSError) -> bool:
+        """See `Fallbacks`."""
+        self.count_error(disk_error(error, "remove a record"))
+        segment = self.catalog.segments.get(number)
+        if segment is not None and self.has_pins(segment):
+            return False
+        self.remove_segment(number)
+        return True
+
+    def give_up_drive(self, error: OSError) -> bool:
+        """See `Fallbacks`. With pins, that is left to the drive's health checks."""
+        self.count_error(disk_error(error, "remove a segment"))
+        if self.pins.exist() and not isinstance(error, AbandonedError):
+            return False
+        self._listener.on_failed(error)
+        return True
 
     def open_segment(self, number: int) -> Segment:
         """Register a new active segment."""
@@ -210,10 +269,7 @@ class SegmentRetention:
         if not queue:
             self.unerased.pop(number, None)
 
-    def _on_unwritable(self, number: int, error: OSError) -> None:
-        self.count_error(disk_error(error, "write a tombstone"))
-        self.remove_segment(number)
-
-    def _on_unremovable(self, error: OSError) -> None:
-        self.count_error(disk_error(error, "remove a segment"))
-        self._listener.on_failed(error)
+    def _report_lost(self, lost: Sequence[int], *, is_displaced: bool) -> None:
+        if lost:
+            self.counters.lost_records += len(lost)
+            (self._listener.on_displaced if is_displaced else self._listener.on_lost)(lost)

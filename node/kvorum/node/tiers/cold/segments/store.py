@@ -7,6 +7,7 @@ is its record's sequence number, which does not change when compaction moves the
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import time
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Final, TypeAlias
@@ -36,7 +37,12 @@ from kvorum.node.tiers.cold.segments.retention import LossListener, SegmentReten
 from kvorum.node.tiers.cold.segments.space import SpaceLimit
 from kvorum.node.tiers.cold.segments.threads import IoThreads
 from kvorum.node.tiers.cold.segments.writer import SegmentLog, WriteJob, WriteQueue
-from kvorum.node.tiers.errors import ColdDiskError, DriveUnavailableError, disk_error
+from kvorum.node.tiers.errors import (
+    ColdDiskError,
+    ColdSpaceError,
+    DriveUnavailableError,
+    disk_error,
+)
 from kvorum.node.tiers.settings import SegmentSettings
 
 if TYPE_CHECKING:
@@ -49,7 +55,6 @@ WriteItem: TypeAlias = (
 )
 """A block, a view of each part, and `Record.recoded` if those are compressed."""
 Offer = Callable[[ColdRows], Sequence[bool]]
-_ERASE_S_MAX: Final = 1.0
 _SEQUENCE_BITS: Final = 32
 
 
@@ -78,7 +83,7 @@ class SegmentStore:
         self.eraser = Eraser(self.retention, threads)
         self._log = SegmentLog(settings, self.retention, self._threads, offloader)
         self._queue = WriteQueue(settings, self._log.append)
-        self._compactor = Compactor(settings, self.retention, self._queue, self._threads)
+        self._compactor = Compactor(settings, self.retention, self._queue, threads, self.eraser)
         self._erased: dict[int, set[int]] = {}
         self._next_sequence = 1
         self.is_restoring = False
@@ -114,6 +119,11 @@ class SegmentStore:
         return self._compactor.is_full
 
     @property
+    def is_blocked(self) -> bool:
+        """See `Compactor.is_blocked`."""
+        return self._compactor.is_blocked
+
+    @property
     def room_bytes(self) -> int:
         """See `Compactor.room_bytes`."""
         return self._compactor.room_bytes
@@ -132,7 +142,8 @@ class SegmentStore:
         # Every process writes to a new file, so sequence numbers are unique. A number recurs only
         # if its file is gone and no later file exists to which its records could have moved.
         self._next_sequence = self._log.next_segment << _SEQUENCE_BITS
-        self.retention.make_room(0)
+        with contextlib.suppress(ColdSpaceError):  # the files may have pins
+            self.retention.make_room(0)
         await self.sync()
         await self.measure()
         self._queue.start()
@@ -222,9 +233,6 @@ class SegmentStore:
 
     async def reclaim(self, in_use: InUse | None) -> None:
         """Free the space of dead records, and then evict; see `Compactor.reclaim`."""
-        # An eviction costs a whole file, maybe of a tenant other than the one that is at its quota.
-        if self.is_full and self.retention.unerased_bytes >= self.space.segment_bytes // 8:
-            await self.eraser.erase(_ERASE_S_MAX)
         await self._compactor.reclaim(in_use, self._now_ms())
         if self.is_full:  # the limit has fallen below the active file
             await self._log.seal()

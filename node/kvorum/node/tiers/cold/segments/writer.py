@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import mmap
-import os
 import time
 from collections.abc import Awaitable, Callable, Sequence
 from typing import TYPE_CHECKING, NamedTuple
@@ -76,7 +75,7 @@ class ActiveFile:
         """Write and sync records; return each one's location or error.
 
         Raises:
-            OSError: the write failed; `truncate` removes what it has left.
+            OSError: the write failed; the file must be truncated to `end`.
         """
         with self._disk.writing(self.number) as fd:
             writer = AlignedWriter(fd, self.end, self._scratch)
@@ -104,12 +103,6 @@ class ActiveFile:
         """
         with self._disk.writing(self.number) as fd:
             return write_footer(self._disk, fd, self.end, self._headers)
-
-    def truncate(self) -> None:
-        """Durably remove the records of a failed `append`; may raise `OSError`."""
-        with self._disk.writing(self.number) as fd:
-            os.ftruncate(fd, self.end)
-            self._disk.sync(fd)
 
     def _write(self, job: WriteJob, writer: AlignedWriter) -> RecordLocation | KvorumError:
         report_progress()
@@ -261,12 +254,10 @@ class SegmentLog:
         retention.count_error(typed)
         if isinstance(typed, ColdSpaceError):
             retention.space.refuse_growth(retention.used_bytes, time.monotonic())
-        if active is not None:
-            try:
-                await self._threads.run(active.truncate)
-            except OSError:  # a start would restore records that can get no tombstone
-                retention.remove_segment(active.number)
+        if active is not None:  # otherwise a start would restore records that get no tombstone
+            retention.truncate(active.number, active.end)
         self._abandon()
+        await retention.removals.sync()
         return [typed] * len(jobs)
 
     def _abandon(self) -> None:

@@ -430,7 +430,7 @@ def test_a_restart_keeps_the_default_capacity(tmp_path: Path, monkeypatch) -> No
             store = await opened(tmp_path, 0)
             assert store.capacity_bytes == CAPACITY // 2
             await staged(store, octets(CHUNK_BYTES))
-            volume.free = CAPACITY - store.used_bytes
+            volume.free = CAPACITY - store.used_bytes - store._segments.ballast.size_bytes
             await store.close()
 
     run(scenario())
