@@ -396,7 +396,7 @@ def build_tiers(  # noqa: PLR0913  # the node's settings
         state_dir=state_dir,
         offloader=driver.offloader,
         pins=Pins(
-            exist=lambda: driver.engine.pinned_disk_bytes > 0 or hooks.awaits_pins(),
+            exist=lambda: driver.engine.has_pins or hooks.awaits_pins(),
             are_unknown=hooks.awaits_pins,
             among=driver.engine.pinned_copies,
         ),
