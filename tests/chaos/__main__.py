@@ -55,6 +55,8 @@ def described(outcome: Outcome) -> str:
     lines += [f"{name}: {found[name]}" for name in ("acked_lost", "nonlinearizable_keys")]
     lines += [f"{name}: {found[name]}" for name in ("gave_up", "wrong_bytes")]
     lines.append(f"pins_lost: {found['pins_lost']} of {found['pins_checked']}")
+    lines.append(f"unpins on full disks: {found['pins_freed']}")
+    lines += [f"trouble: {one}" for one in found["unpins_refused"]]
     if times := found["recovery_ms"]:
         median = statistics.median(times)
         lines.append(f"recovery: median {median:.0f} ms, longest {max(times):.0f} ms")

@@ -200,13 +200,13 @@ class HostNemesis(Nemesis):
         async with self._killed(*(one for zone in zones for one in self._cluster.of_zone(zone))):
             await self._for(*self._span_s())
 
-    async def _cluster_kill(self) -> None:
-        with self._load.outage(*self._cluster.hosts.values()):
-            await super()._cluster_kill()
+    async def _all_disks_full(self) -> None:
+        self._load.neighbours.excused.update(x.member.name for x in self._cluster.host_nodes)
+        await super()._all_disks_full()
 
-    async def _restarted(self, host: Host) -> None:
-        with self._load.outage(host):
-            await super()._restarted(host)
+    async def _restarted(self, *hosts: Host) -> None:
+        with self._load.outage(*hosts):
+            await super()._restarted(*hosts)
 
     async def _host_pause(self, host: Host) -> None:
         with self._load.outage(host):

@@ -5,15 +5,18 @@ from __future__ import annotations
 import asyncio
 import errno
 import random
+import threading
 import time
 from collections import Counter
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from contextlib import asynccontextmanager
 from typing import Final
 
 from kvorum.client import AsyncClient
 from kvorum.tools.chaos.faults.disk_full import fill
 from kvorum.tools.chaos.scenarios import leader_of
 from tests.chaos.network import CLIENTS, Network
+from tests.chaos.pins import PinLoad
 from tests.chaos.probes import Probes
 from tests.chaos.zones import ZONES, ChaosCluster, Host, restart
 
@@ -21,6 +24,7 @@ SERVES_AGAIN_S: Final = 60.0
 _CALM_S: Final = (0.5, 2.0)
 _REPEATS: Final = {"leader_kill": 3, "zone_kill": 3, "pause": 2}
 """Repetitions of a fault kind in every round but the first; the default is one."""
+_REFILL_S: Final = 0.05
 _SKEWS_S: Final = (-86_400.0, -30.0, 30.0, 3_600.0)
 
 
@@ -31,7 +35,7 @@ class Nemesis:
         faults: how often each kind was injected.
         recovery_ms: after each kill of a leader's zone, the time until the next acknowledgement.
         silent: failures to recover.
-        after_cluster_kill: awaited once all members have been killed and have started again.
+        pins: audited after each kill of all members, and partly unpinned on each full disk.
 
     Args:
         cluster: the cluster under test.
@@ -52,7 +56,7 @@ class Nemesis:
         self.faults: Counter[str] = Counter()
         self.recovery_ms: list[float] = []
         self.silent: list[str] = []
-        self.after_cluster_kill: Callable[[], Awaitable[None]] | None = None
+        self.pins: Sequence[PinLoad] = ()
         self._cluster = cluster
         self._network = network
         self._probes = probes
@@ -67,6 +71,7 @@ class Nemesis:
             "clients_cut_off": self._clients_cut_off,
             "cluster_kill": self._cluster_kill,
             "disk_full": lambda: self._disk_full(self._any_member()),
+            "all_disks_full": self._all_disks_full,
             "sync_error": lambda: self._sync_error(self._any_member()),
             "clock_skew": lambda: self._clock_skew(self._any_member()),
         }
@@ -118,12 +123,16 @@ class Nemesis:
         await asyncio.to_thread(restart, hosts)
 
     async def _cluster_kill(self) -> None:
-        hosts = list(self._cluster.hosts.values())
-        for host in hosts:
-            host.process.kill()
-        await asyncio.to_thread(restart, hosts)
-        if self.after_cluster_kill is not None:
-            await self.after_cluster_kill()
+        await self._restarted(*self._cluster.hosts.values())
+        await self._audit_pins()
+
+    async def restart_everything(self) -> None:
+        """Kill and start all nodes, so that only their disks have the pins, and audit those."""
+        await self._restarted(*self._cluster.nodes)
+        await self._audit_pins()
+
+    async def _audit_pins(self) -> None:
+        await asyncio.gather(*(pins.audit(SERVES_AGAIN_S) for pins in self.pins))
 
     async def _pause(self) -> None:
         hosts = self._cluster.of_zone(self._draw.choice(ZONES))
@@ -171,13 +180,43 @@ class Nemesis:
 
     async def _disk_full(self, host: Host) -> None:
         """Fill a disk, and restart a node that halts, as an operator would."""
-        filler = host.disk / "filler"
-        try:
-            await asyncio.to_thread(fill, filler)
+        async with self._filled([host]):
             await self._for(1.0, 4.0)
-        finally:
-            filler.unlink(missing_ok=True)
+            await self._free_pins()
         await self._restarted(host)
+
+    async def _all_disks_full(self) -> None:
+        """No other zone can then refill the pins that a member loses, even in a restart."""
+        async with self._filled(self._cluster.nodes):
+            await self._for(1.0, 4.0)
+            await self._free_pins()
+            await self.restart_everything()
+
+    async def _free_pins(self) -> None:
+        await asyncio.gather(*(pins.free() for pins in self.pins))
+
+    @asynccontextmanager
+    async def _filled(self, hosts: Sequence[Host]) -> AsyncIterator[None]:
+        """Fill disks to the last byte, and take whatever their nodes free."""
+        fillers, over = [host.disk / "filler" for host in hosts], threading.Event()
+
+        def keep_full() -> None:
+            while not over.wait(_REFILL_S):
+                for filler in fillers:
+                    fill(filler)
+
+        try:
+            for filler in fillers:
+                await asyncio.to_thread(fill, filler)
+            filling = asyncio.ensure_future(asyncio.to_thread(keep_full))
+            try:
+                yield
+            finally:
+                over.set()
+                await filling
+        finally:
+            for filler in fillers:
+                filler.unlink(missing_ok=True)
 
     async def _sync_error(self, host: Host) -> None:
         before = host.shim.refused
@@ -198,9 +237,10 @@ class Nemesis:
         finally:
             host.shim.skew(0.0)
 
-    async def _restarted(self, host: Host) -> None:
-        host.process.kill()
-        await asyncio.to_thread(restart, [host])
+    async def _restarted(self, *hosts: Host) -> None:
+        for host in hosts:
+            host.process.kill()
+        await asyncio.to_thread(restart, hosts)
 
     # ------------------------------------------------------------ shared steps
 

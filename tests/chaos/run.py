@@ -7,7 +7,6 @@ import time
 from collections.abc import Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass
-from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -36,7 +35,7 @@ class Outcome:
         histories: the history files.
         took_s: seconds that the load ran.
         hosts: the load on the host nodes, if there were any.
-        pins: the pins on the members, which have no drives.
+        pins: the pins on the members, which have no drives, and those on the host nodes.
     """
 
     nemesis: Nemesis
@@ -46,13 +45,13 @@ class Outcome:
     histories: list[Path]
     took_s: float
     hosts: HostLoad | None
-    pins: PinLoad
+    pins: list[PinLoad]
 
     @property
     def ok(self) -> bool:
         """Whether all checks passed and the cluster always recovered."""
         held = self.report.ok and self.lost.ok and (self.hosts is None or self.hosts.ok)
-        is_damaged = self.wrong_bytes or self.pins.lost
+        is_damaged = self.wrong_bytes or any(one.lost or one.refused for one in self.pins)
         return held and not (is_damaged or self.nemesis.silent or self.tally.defects)
 
     @property
@@ -69,8 +68,10 @@ class Outcome:
             "operations": self.report.operations,
             "keys": self.report.keys,
             "acked_lost": self.lost.violated,
-            "pins_checked": self.pins.checked,
-            "pins_lost": len(self.pins.lost),
+            "pins_checked": sum(one.checked for one in self.pins),
+            "pins_lost": sum(len(one.lost) for one in self.pins),
+            "pins_freed": sum(one.freed for one in self.pins),
+            "unpins_refused": [error for one in self.pins for error in one.refused],
             "nonlinearizable_keys": self.report.violated,
             "gave_up": len(self.report.gave_up),
             "wrong_bytes": self.wrong_bytes,
@@ -117,27 +118,29 @@ async def run(
         await watcher.connect(SERVES_AGAIN_S)
         await load.start(SERVES_AGAIN_S)
         await probes.start(SERVES_AGAIN_S)
-        pins = PinLoad(reach)
-        await pins.start(SERVES_AGAIN_S)
+        pins = [PinLoad(reach), PinLoad(reach, names)] if hosts else [PinLoad(reach)]
+        for one in pins:
+            await one.start(SERVES_AGAIN_S)
         on_hosts = HostLoad(cluster, reach, seed) if hosts else None
         if on_hosts:
             nemesis = HostNemesis(cluster, network, probes, watcher, seed, load=on_hosts)
         else:
             nemesis = Nemesis(cluster, network, probes, watcher, seed)
-        nemesis.after_cluster_kill = partial(pins.audit, SERVES_AGAIN_S)
+        nemesis.pins = pins
         over, begun = asyncio.Event(), time.monotonic()
-        working = asyncio.gather(load.run(over), pins.run(over))
+        working = asyncio.gather(load.run(over), *(one.run(over) for one in pins))
         try:
             async with on_hosts.running(duration_s) if on_hosts else nullcontext():
                 await nemesis.run(begun + duration_s, kinds or tuple(nemesis.kinds))
                 over.set()  # leaves the CPU to the hosts' final reads
-            await pins.audit(SERVES_AGAIN_S)
+            await nemesis.restart_everything()
         finally:
             over.set()
             await working
             took_s = time.monotonic() - begun
             await load.close()
-            await pins.close()
+            for one in pins:
+                await one.close()
             await probes.close()
             await watcher.close()
     histories = [*load.histories, *probes.histories]

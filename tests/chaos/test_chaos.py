@@ -51,7 +51,17 @@ async def test_no_acknowledged_write_is_lost_under_any_fault(tmp_path: Path) -> 
 async def test_a_kill_of_all_members_without_drives_loses_no_pin(tmp_path: Path) -> None:
     outcome = await run(tmp_path, duration_s=15.0, seed=20_261_201, kinds=["cluster_kill"])
     assert outcome.ok, json.dumps(outcome.as_json())
-    assert outcome.pins.checked
+    assert outcome.pins[0].checked
+
+
+@needs_root
+@pytest.mark.slow
+@pytest.mark.alone
+async def test_full_disks_refuse_no_unpin_and_lose_no_pin(tmp_path: Path) -> None:
+    outcome = await run(tmp_path, duration_s=15.0, seed=20_261_201, kinds=["all_disks_full"])
+    assert outcome.ok, json.dumps(outcome.as_json())
+    assert outcome.pins[0].freed
+    assert outcome.pins[0].checked
 
 
 @needs_root

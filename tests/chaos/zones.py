@@ -80,13 +80,18 @@ class ChaosCluster:
         """host:port of every node."""
         return tuple(host.member.address for host in self.hosts.values())
 
+    @property
+    def nodes(self) -> list[Host]:
+        """The members, and then the host nodes."""
+        return [*self.hosts.values(), *self.host_nodes]
+
     def of_zone(self, zone: str) -> list[Host]:
         """Return the nodes of a zone."""
         return [host for host in self.hosts.values() if host.member.zone == zone]
 
     def __enter__(self) -> Self:
         try:
-            for host in (*self.hosts.values(), *self.host_nodes):
+            for host in self.nodes:
                 host.disk.mkdir(parents=True)
                 _mount(host.disk)
             restart(list(self.hosts.values()))
@@ -105,7 +110,7 @@ class ChaosCluster:
         self._end()
 
     def _end(self) -> None:
-        for host in (*self.hosts.values(), *self.host_nodes):
+        for host in self.nodes:
             host.process.kill()
             if host.disk.is_mount():
                 subprocess.run(["umount", str(host.disk)], check=True, timeout=START_S)

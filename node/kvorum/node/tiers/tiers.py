@@ -130,6 +130,7 @@ class Tiers:
         on_copied = None if remote is None else self._upload
         self.demoter = Demoter(driver, drives, settings, hooks.recoding, on_copied)
         self._on_restored = hooks.on_restored
+        self._awaits_pins = hooks.awaits_pins
         self._warmer = Warmer(driver, self.promoter)
         self._working_set = WorkingSet(driver, drives, self.promoter)
         self._remote = remote
@@ -337,7 +338,8 @@ class Tiers:
 
     async def _run(self) -> None:
         while not self._closing.is_set():
-            if not self._settings.only_pins:  # a quota never displaces a pin
+            # A quota never displaces a pin, so it applies only once the pins are known.
+            if not self._settings.only_pins and not self._awaits_pins():
                 self._driver.apply(SetColdCapacity(self._drives.capacity_bytes))
             self._update_erase_lag()
             await self._restore_known()

@@ -6,6 +6,7 @@ import logging
 import subprocess
 import sys
 from collections.abc import Awaitable
+from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 from typing import cast
@@ -40,6 +41,7 @@ def process_of(
     is_edge: bool = False,
     is_host: bool = False,
     time: Time | None = None,
+    **fields: object,
 ) -> DataProcess:
     settings = DataSettings(
         name="a", zone="z", shard=0, has_peers=has_peers, incarnation=1, is_edge=is_edge,
@@ -52,7 +54,7 @@ def process_of(
         cold_bytes_max=64 * MIB, cold_daily_bytes=0, read_buffer_bytes=0,
         cold_store="", offload="software", scrub_bytes_per_s=0, log_level=logging.WARNING,
     )  # fmt: skip
-    return DataProcess(settings, Arena(4 * MIB), Clock(time or Time()))
+    return DataProcess(replace(settings, **fields), Arena(4 * MIB), Clock(time or Time()))
 
 
 async def test_delete_is_acknowledged_after_its_tombstones_are_synced(

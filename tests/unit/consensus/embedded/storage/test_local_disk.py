@@ -23,6 +23,7 @@ from kvorum.consensus.embedded.ports import (
 )
 from kvorum.consensus.embedded.storage.local_disk import LocalDisk
 from kvorum.consensus.errors import DiskFailedError, DiskFullError
+from tests.unit.full_disk import FullDisk
 
 
 @pytest.fixture
@@ -158,3 +159,18 @@ async def test_a_write_waits_for_a_free_descriptor(folder: LocalDisk, monkeypatc
     monkeypatch.setattr(os, "open", scarce)
     assert await submitted(folder, Lane.LOG, Append("a", b"1"), Sync("a")) is None
     assert (failures, folder.read("a", 0, 1)) == ([], b"1")
+
+
+async def test_a_snapshot_may_borrow_half_of_the_ballast(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    folder = LocalDisk(tmp_path, asyncio.get_running_loop(), ballast_bytes=64 << 10)
+    FullDisk(tmp_path, monkeypatch).fill()
+    half = bytes(32 << 10)
+    assert await submitted(folder, Lane.SNAPSHOT, Append("a", half)) is None
+    assert isinstance(await submitted(folder, Lane.SNAPSHOT, Append("a", b"1")), DiskFullError)
+    assert await submitted(folder, Lane.LOG, Append("b", half)) is None
+    assert await submitted(folder, Lane.SNAPSHOT, Unlink("a")) is None
+    assert (tmp_path / "ballast").stat().st_size == len(half)
+    folder.close()
+    assert folder.wait_released(5.0)

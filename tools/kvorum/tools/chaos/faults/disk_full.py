@@ -87,8 +87,8 @@ class SmallDisk:
 
 
 def fill(path: Path) -> None:
-    """Write a file until its disk has no room."""
-    with path.open("wb", buffering=0) as file:
+    """Extend a file until its disk has no room."""
+    with path.open("ab", buffering=0) as file:
         block = bytes(_BLOCK_BYTES)
         try:
             while True:
