@@ -203,6 +203,7 @@ async def test_a_start_with_a_lower_limit_evicts_no_pin(member, limit):
     else:
         member.fields = {"cold_bytes_max": 4 * MIB}
     await member.restart()
+    member.policy = Policy(1)
     await member.restart()
     await member.assert_pinned(PINNED)
 
