@@ -16,10 +16,11 @@ from kvorum.core.errors import KvorumError
 from kvorum.tools.chaos.workloads.clients import FETCH_S, LOOKUP_S, RETRY_S, ClientFactory, RetryWindow
 from kvorum.tools.files.block_format import BLOCK_TOKENS
 
-_BLOCKS: Final = 4
-"""With `_PROMPTS_MAX`, enough for the registry of pins to become a payload."""
+_BLOCKS: Final = 16
 _BLOCK_BYTES: Final = 8 << 10
-_PROMPTS_MAX: Final = 100
+_PROMPTS_AT_START: Final = 20
+"""Enough for the registry of pins to be a payload, and not a value in the log."""
+_PROMPTS_MAX: Final = 40
 _REST_S: Final = 0.1
 _CALL_S: Final = 10.0
 _FREED_PROMPTS: Final = 3
@@ -61,9 +62,12 @@ class PinLoad:
         self._auditing = asyncio.Lock()
 
     async def start(self, timeout_s: float) -> None:
-        """Connect."""
+        """Connect, and pin the first prompts."""
         for client in self._clients:
             await client.connect(timeout_s)
+        window = RetryWindow(time.monotonic, time.monotonic() + timeout_s)
+        for number in range(_PROMPTS_AT_START):
+            await window.call(self._step, number)
 
     async def close(self) -> None:
         """Disconnect."""
@@ -75,7 +79,7 @@ class PinLoad:
 
     async def run(self, over: asyncio.Event) -> None:
         """Pin new prompts and unpin the oldest until `over` is set."""
-        for number in itertools.count():
+        for number in itertools.count(_PROMPTS_AT_START):
             if over.is_set():
                 return
             async with self._auditing:
