@@ -13,7 +13,13 @@ from typing import Final
 
 from kvorum.client import AsyncClient, Locality, NamespacePolicy
 from kvorum.core.errors import KvorumError
-from kvorum.tools.chaos.workloads.clients import FETCH_S, LOOKUP_S, RETRY_S, ClientFactory, RetryWindow
+from kvorum.tools.chaos.workloads.clients import (
+    FETCH_S,
+    LOOKUP_S,
+    RETRY_S,
+    ClientFactory,
+    RetryWindow,
+)
 from kvorum.tools.files.block_format import BLOCK_TOKENS
 
 _BLOCKS: Final = 16

@@ -24,7 +24,6 @@ from kvorum.v1.context import request_context
 from tests.integration.edge.test_edges import TOKENS
 from tests.integration.hosts.fleet import (
     BLOCK_BYTES,
-    MIB,
     MODEL,
     holders,
     is_restored,
@@ -213,7 +212,7 @@ def test_an_edge_serves_hosts_in_place_of_the_members(fleet):
     try:
         fleet.offload(1.0)
         with fleet.engines(0, 1, namespace=stored_on_members(fleet, prompt)) as (first, second):
-            wait_found(first, prompt)
+            eventually(lambda: is_restored(first, prompt))
             assert first.pin(prompt.tokens) == 40
             eventually(lambda: fleet.edges()[0].status.blocks == 40)
             fleet.cluster.kill("host-0")

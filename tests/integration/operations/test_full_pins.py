@@ -1,4 +1,4 @@
-"""When `pinned_max` is reached, a pin holds wholly or not at all, and contexts make way."""
+"""When the disks have no more room, a pin holds wholly or not at all, and contexts make way."""
 
 import math
 import secrets
@@ -23,11 +23,17 @@ ROOM_BLOCKS = 1_200
 
 
 @pytest.fixture(scope="module")
-def cluster(request):
+def cluster(request, tmp_path_factory):
     shards = getattr(request, "param", 2)
-    flags = {"pinned-max": str(ROOM_BLOCKS * BLOCK_BYTES)}
+    directory = tmp_path_factory.mktemp("full_pins")
+
+    def with_drive(name, command):
+        """Pins may take half of it, and each block's header doubles its size."""
+        drive = [f"--cold-dir={directory / name}", f"--cold-max={4 * ROOM_BLOCKS * BLOCK_BYTES}"]
+        return [*command, *drive, "--pinned-max=1MiB"] if "node" in command else command
+
     settings = LocalSettings(
-        zones=1, shards=shards, hosts=1, memory_bytes=128 << 20, node_flags=flags
+        zones=1, shards=shards, hosts=1, memory_bytes=128 << 20, wrap=with_drive
     )
     with LocalCluster(settings) as running:
         yield running
@@ -57,9 +63,7 @@ def pins(cluster, client):
 
 def share(client, part):
     """Return this part of the blocks that a client can pin."""
-    meta = client.core.operations.meta
-    nodes = 1 if meta.home else len(meta.map.shards)
-    return round(part * nodes * ROOM_BLOCKS)
+    return round(part * len(client.core.operations.meta.map.shards) * ROOM_BLOCKS)
 
 
 def add_context(pins, tokens):
@@ -71,7 +75,7 @@ def test_a_refused_pin_leaves_every_block_as_it_was(pins, client):
     long = compute(client, text(1, share(client, 1.4)))
     assert pins.pin("head", long[: 20 * BLOCK], ttl_s=3_600)
     assert client.pin(long[: 10 * BLOCK]) == 10
-    with pytest.raises(OverloadedError, match="pinned_max"):
+    with pytest.raises(OverloadedError, match="cannot pin"):
         client.pin(long)
     stats = client.stat(long)
     assert [stat.index for stat in stats if stat.pinned] == list(range(20))

@@ -24,6 +24,8 @@ FINGERPRINT = replace(TENSORS, block_tokens=128)
 BLOCKS = 20
 """More than one segment, so that a prompt is in two slots."""
 BLOCK_BYTES = 32 << 10
+DISK_BYTES = 18 << 20
+"""Pins may take half, which holds 256 blocks with their headers."""
 SEEDS = count(1_000)
 
 
@@ -220,7 +222,7 @@ def are_pinned(client, prompts):
 @pytest.mark.parametrize(
     ("policy", "blocks", "limit"),
     [
-        ({}, 300, "pinned_max is 8.0 MiB"),
+        ({}, 300, "its room for pins is [78].. MiB"),
         ({"quota_bytes": 4 << 20}, 160, "the quota of namespace default/pins is 4.0 MiB"),
     ],
 )
@@ -228,7 +230,7 @@ def test_a_removal_is_refused_until_the_pins_fit_and_then_keeps_them_all(
     tmp_path, policy, blocks, limit
 ):
     with (
-        started(tmp_path, zones=1, shards=2) as cluster,
+        started(tmp_path, zones=1, shards=2, disk_bytes=DISK_BYTES) as cluster,
         connect(cluster, 1, **policy) as client,
     ):
         prompts = pin_until(client, blocks)
@@ -247,7 +249,10 @@ def test_a_removal_is_refused_until_the_pins_fit_and_then_keeps_them_all(
 
 @pytest.mark.usefixtures("short_timers")
 def test_pins_that_outgrow_the_room_during_a_removal_are_kept(tmp_path):
-    with started(tmp_path, zones=1, shards=2) as cluster, connect(cluster, 1) as client:
+    with (
+        started(tmp_path, zones=1, shards=2, disk_bytes=DISK_BYTES) as cluster,
+        connect(cluster, 1) as client,
+    ):
         prompts = pin_until(client, 200)
         remove(cluster, bytes_per_s=250_000)
         prompts += pin_until(client, 140)

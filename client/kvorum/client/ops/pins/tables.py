@@ -44,6 +44,8 @@ QUOTA_BYTES: Final = 16 << 20
 """Size of one store's entries in all namespaces."""
 SUFFIX: Final = f".{KIND}"
 _UPDATE_ATTEMPTS_MAX: Final = 32
+_PAUSE_S: Final = 0.005
+_PAUSE_S_MAX: Final = 1.0
 _READS_MAX: Final = 32
 """Tables that are read at once."""
 _STAGGER_S: Final = 0.1
@@ -235,4 +237,5 @@ async def _on_control_group(driver: AsyncDriver, method: str, request: object) -
 
 
 async def _pause(attempt: int, _: AsyncDriver) -> None:
-    await asyncio.sleep(random.uniform(0, 0.005 * attempt))  # noqa: S311  # jitter
+    """All pins of a namespace compete for one record, so the pauses must spread many of them."""
+    await asyncio.sleep(random.uniform(0, min(_PAUSE_S * 2**attempt, _PAUSE_S_MAX)))  # noqa: S311  # jitter

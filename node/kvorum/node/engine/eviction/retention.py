@@ -202,8 +202,8 @@ class Retention:
         """The limit on `pinned_full_bytes`."""
         if self.pin_disk_bytes is None:
             return self._pinned_bytes_max
-        # Each copy has a header.
-        limit_bytes = max(self.pin_disk_bytes - self.pinned_blocks * DISK_PAGE_BYTES, 0)
+        # Each copy has a header, and so has that of the next pin.
+        limit_bytes = max(self.pin_disk_bytes - (self.pinned_blocks + 1) * DISK_PAGE_BYTES, 0)
         if self.pinned_blocks >= self._pinned_blocks_max:
             return min(limit_bytes, self._pinned_bytes_max)
         return limit_bytes
@@ -549,8 +549,8 @@ class Retention:
                 self._add_pins(row, 1)
                 self.links.unlink(rows.root_of(row))
 
-    def unprotected_bytes(self, pinned: Iterable[int]) -> int:
-        """Return by how much pinning some blocks would raise `pinned_full_bytes`."""
+    def unprotected(self, pinned: Iterable[int]) -> tuple[int, int]:
+        """Return what pinning some blocks would add to `pinned_full_bytes` and `pinned_blocks`."""
         rows = self._rows
         fresh: set[int] = set()
         for row in pinned:
@@ -558,7 +558,7 @@ class Retention:
                 if rows.pins[one] or one in fresh:
                     break
                 fresh.add(one)
-        return sum(self._parts.full_bytes(rows.run[one]) for one in fresh)
+        return sum(self._parts.full_bytes(rows.run[one]) for one in fresh), len(fresh)
 
     def unpin(self, row: int) -> None:
         """Unpin a block if it is pinned."""
@@ -572,7 +572,7 @@ class Retention:
         """Raise `OverloadedError` if new runs for a pinned block would exceed the pin limit."""
         if self._rows.pins[row]:
             old_bytes = self._parts.full_bytes(self._rows.run[row])
-            self.check_pin_room(self._parts.arena_bytes_of_many(runs) - old_bytes)
+            self.check_pin_room(self._parts.arena_bytes_of_many(runs) - old_bytes, 0)
 
     def replace_runs(self, row: int, old: int, new: int) -> None:
         """Count a block's new payload in place of the old one, given their first runs."""
@@ -612,9 +612,15 @@ class Retention:
             else:
                 drop(row)
 
-    def check_pin_room(self, more_bytes: int) -> None:
+    def has_pin_room(self, more_bytes: int, more_blocks: int) -> bool:
+        """Return whether that much more can be pinned."""
+        if self.pin_disk_bytes is not None and more_blocks:
+            more_bytes += (more_blocks - 1) * DISK_PAGE_BYTES
+        return more_bytes <= self.pinnable_bytes
+
+    def check_pin_room(self, more_bytes: int, more_blocks: int) -> None:
         """Raise `OverloadedError` unless that much more can be pinned."""
-        if more_bytes <= self.pinnable_bytes:
+        if self.has_pin_room(more_bytes, more_blocks):
             return
         self._counters.refused_overloaded += 1
         advice = "give the members' disks more space"

@@ -54,7 +54,7 @@ class AdminHandler:
             rows = [one for one in found if not isinstance(one, Miss)]
             if event.pinned:
                 check_range(event.ttl_ms, 0, limits.PIN_TTL_MS_MAX, "ttl_ms")
-                self._check_room(namespace, self._retention.unprotected_bytes(rows))
+                self._check_room(namespace, rows)
                 self._pins.pin(rows, self._clock.tick(), self._pins.end_of(event.ttl_ms))
         except KvorumError as error:
             return error
@@ -65,8 +65,9 @@ class AdminHandler:
                 self._pins.unpin(namespace, key, slot, hlc)
         return tuple(one if isinstance(one, Miss) else None for one in found)
 
-    def _check_room(self, namespace: Namespace, more_bytes: int) -> None:
-        self._retention.check_pin_room(more_bytes)
+    def _check_room(self, namespace: Namespace, rows: list[int]) -> None:
+        more_bytes, more_blocks = self._retention.unprotected(rows)
+        self._retention.check_pin_room(more_bytes, more_blocks)
         for quota in self._quotas.of(namespace):
             if not self._pins.fits_in(quota, more_bytes):
                 raise QuotaError(

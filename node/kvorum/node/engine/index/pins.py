@@ -340,7 +340,7 @@ class PinTable:
         return PinMark(mark.key, mark.slot, hlc, mark.pinned, size_bytes, ttl_ms)
 
     def _pin_if_room(self, row: int, pin: _Waiting) -> None:
-        if self._retention.unprotected_bytes((row,)) <= self._retention.pinnable_bytes:
+        if self._retention.has_pin_room(*self._retention.unprotected((row,))):
             self.pin((row,), pin.clock, pin.ends_ms)
         else:
             self._counters.replica_pins_refused += 1

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Final
 
 from kvorum.core.status.disk_status import DRIVE_CONDITIONS, DriveCondition
 from kvorum.node.engine.events.tiers import ForgetCold
+from kvorum.node.tiers.cold import pin_directory
 from kvorum.node.tiers.cold.drive_list import create_id, read_id
 from kvorum.node.tiers.cold.health import DriveHealth, condition_of
 from kvorum.node.tiers.cold.ownership import Owner, read_owner, save_owner
@@ -116,7 +117,8 @@ class Drive:
             found.append(DriveCondition.TMPFS)
         elif not self.store.disk.is_direct:
             found.append(DriveCondition.PAGE_CACHE)
-        if self.store.space.is_reduced:
+        # The directory of pins has no share of its own: it takes what the file system has left.
+        if self.store.space.is_reduced and self.directory.name != pin_directory.NAME:
             found.append(DriveCondition.LOW_SPACE)
         return found
 
