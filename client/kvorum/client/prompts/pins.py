@@ -143,7 +143,8 @@ class PinnedPrefixes:
 
     def release(self, name: str, condition: Callable[[Pin], bool], store: str = "") -> bool:
         """Internal: see `PinRegistry.release`. `store` names another store than its own."""
-        return _finish(self._registry.of_store(store or self.store.name).release(name, condition))
+        registry = self._registry.of_store(store) if store else self._registry
+        return _finish(registry.release(name, condition))
 
     def is_stored(self, keys: Sequence[bytes], wait_s: float) -> bool:
         """Internal: return whether all blocks are present, after up to `wait_s` for their saves."""

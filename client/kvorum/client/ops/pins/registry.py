@@ -225,7 +225,6 @@ class PinRegistry:
         return count
 
     async def _hold(self, name: str, pin: Pin, admit: Admit) -> int:
-        await self._blocks(self._warn_of_idle_ttl)
         pins, stats = await self.read(), await self._stat(pin.keys)
         # A strong block has a version, and needs no pin.
         is_pinned = all(stat.pinned or stat.version for stat in stats)
@@ -375,7 +374,7 @@ class PinRegistry:
         count = 0
         for until, blocks in sorted(by_expiry.items()):  # the unpin first, which makes room
             known = KnownKeys(tuple(blocks), self._block_tokens, tuple(blocks.values()))
-            count += await self._blocks(partial(_set_pins, known, until))
+            count += await self._blocks(partial(self._set_pins, known, until))
         return count
 
     async def _stat(self, keys: list[bytes]) -> list[BlockStat]:
@@ -393,7 +392,13 @@ class PinRegistry:
         last = max(at for at, key in enumerate(keys) if key in chosen)
         return keys[: last + 1]
 
-    async def _warn_of_idle_ttl(self, driver: AsyncDriver) -> None:
+    async def _set_pins(self, blocks: KnownKeys, until: float, driver: AsyncDriver) -> int:
+        if not until:
+            return await driver.pin(blocks, pinned=False)
+        self._warn_of_idle_ttl(driver)
+        return await driver.pin(blocks, pinned=True, ttl_ms=pin_ttl_ms(until - time.time()))
+
+    def _warn_of_idle_ttl(self, driver: AsyncDriver) -> None:
         meta = driver.meta
         if meta and meta.home and meta.has_idle_ttl and not self._has_warned:
             self._has_warned = True
@@ -402,12 +407,6 @@ class PinRegistry:
                 "copies: namespace=%s; see `kvorum namespace update --idle-ttl 0`",
                 meta.namespace,
             )
-
-
-async def _set_pins(blocks: KnownKeys, until: float, driver: AsyncDriver) -> int:
-    if not until:
-        return await driver.pin(blocks, pinned=False)
-    return await driver.pin(blocks, pinned=True, ttl_ms=pin_ttl_ms(until - time.time()))
 
 
 def _extends(pin: Pin, former: Pin | None) -> bool:
