@@ -16,6 +16,7 @@ from kvorum.client.api.sync import Client
 from kvorum.client.config import environment
 from kvorum.client.config.policy import Locality, NamespacePolicy, Tier
 from kvorum.client.config.settings import DEFAULT_SETTINGS, ClientSettings, Tls
+from kvorum.client.lowlevel import access
 from kvorum.client.monitoring.metrics import ClientMetrics
 from kvorum.client.prompts.store import PromptStore
 from kvorum.core import error_fields
@@ -252,7 +253,7 @@ class ConnectorSettings:
             _LOG.warning(
                 "Kvorum is unreachable, continuing without it until it responds: %s", error
             )
-        meta = client.core.operations.meta
+        meta = access.metadata(client)
         if meta and meta.strong and not meta.has_size_limit:
             message = "the strong tier will fill up: namespace=%s has no TTL or quota; see `%s`"
             _LOG.warning(message, client.namespace, "kvorum namespace update")
