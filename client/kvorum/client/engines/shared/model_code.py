@@ -50,7 +50,7 @@ def origin(definition: object) -> str:
 
 def _origins(function: object) -> set[str]:
     """Return the origins of a callable and of all that it decorates."""
-    found = set()
+    found: set[str] = set()
     for _ in range(_WRAPPERS_MAX):
         if isinstance(function, functools.partial):
             function = function.func
