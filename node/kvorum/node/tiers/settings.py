@@ -30,7 +30,6 @@ _BATCH_BYTES_MAX: Final = 288 * _MIB
 _SEGMENTS_USUAL_MAX: Final = 2_048
 SEGMENTS_MIN: Final = 4
 """Segments that the quota must fit: one active, one being compacted and two retained."""
-_BALLAST_BYTES_MIN: Final = 256 << 10
 _BALLAST_BYTES_MAX: Final = 16 * _MIB
 """A million tombstones, or the first one of every file."""
 _CODING_THREADS_MAX: Final = 4
@@ -91,8 +90,8 @@ class SegmentSettings:
 
     @property
     def ballast_bytes(self) -> int:
-        """Space for tombstones beside `bytes_max`. A record of one granule needs 1/256 of that."""
-        return min(max(self.bytes_max // 256, _BALLAST_BYTES_MIN), _BALLAST_BYTES_MAX)
+        """The part of `bytes_max` that is set aside for tombstones: twice what they can take."""
+        return min(self.bytes_max // 128, _BALLAST_BYTES_MAX)
 
     def validate(self) -> None:
         """Raise `InvalidArgumentError` naming the first invalid setting and its limit."""

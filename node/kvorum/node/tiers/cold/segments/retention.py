@@ -189,7 +189,8 @@ class SegmentRetention:
 
     def make_room(self, size: int) -> None:
         """Evict segments until `size` more bytes fit the quota, or raise `ColdSpaceError`."""
-        while self.catalog.file_bytes + size > self._settings.bytes_max:
+        bytes_max = self._settings.bytes_max - self._settings.ballast_bytes
+        while self.catalog.file_bytes + size > bytes_max:
             if not self.evict():
                 raise ColdSpaceError(
                     f"cold tier is full: {self.catalog.file_bytes} bytes in use, {size} more "
