@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import errno
 import os
 from dataclasses import replace
 from pathlib import Path
