@@ -24,6 +24,8 @@ FINGERPRINT = replace(TENSORS, block_tokens=128)
 BLOCKS = 20
 """More than one segment, so that a prompt is in two slots."""
 BLOCK_BYTES = 32 << 10
+DISK_BYTES = 18 << 20
+"""Pins may take half, which holds 256 blocks with their headers."""
 SEEDS = count(1_000)
 
 
@@ -107,9 +109,9 @@ def test_pins_outlive_a_rolling_restart(tmp_path, replicas):
         check_under_pressure(client, kept, [unpinned, stored(client)])
 
 
-@pytest.mark.parametrize("zones", [1, 2])
+@pytest.mark.parametrize("zones", [1, 3])
 def test_pins_with_a_cold_tier_outlive_a_kill_of_all_nodes(tmp_path, zones):
-    """With two nodes, the second misses the unpin and returns with its pin."""
+    """With three nodes, the last misses the unpin and returns with its pin."""
     with (
         started(tmp_path, zones=zones, disk_bytes=32 << 20) as cluster,
         connect(cluster, zones) as client,
@@ -124,10 +126,11 @@ def test_pins_with_a_cold_tier_outlive_a_kill_of_all_nodes(tmp_path, zones):
             holds=lambda nodes: not any(one.counters.get("cold_unwritten_blocks") for one in nodes),
         )
         first, *others = names = [member.name for member in cluster.members]
-        for name in others:
+        for name in others[1:]:
             cluster.kill(name)
         client.unpin(unpinned.tokens)
-        cluster.kill(first)
+        for name in names[:2]:
+            cluster.kill(name)
         with ThreadPoolExecutor() as pool:
             list(pool.map(cluster.restart, names))
         wait_healthy(cluster)
@@ -135,8 +138,8 @@ def test_pins_with_a_cold_tier_outlive_a_kill_of_all_nodes(tmp_path, zones):
         store_others(client, 100)
         check_under_pressure(client, kept, [])
         wait_pinned(cluster, 2 * zones)
-        if others:
-            cluster.kill(first)
+        for name in (first, others[0]) if others else ():
+            cluster.kill(name)
         assert not any(stat.pinned for stat in client.stat(unpinned.tokens))
         assert all(stat.pinned for prompt in kept for stat in client.stat(prompt.tokens))
 
@@ -219,7 +222,7 @@ def are_pinned(client, prompts):
 @pytest.mark.parametrize(
     ("policy", "blocks", "limit"),
     [
-        ({}, 300, "pinned_max is 8.0 MiB"),
+        ({}, 300, "its room for pins is [78].. MiB"),
         ({"quota_bytes": 4 << 20}, 160, "the quota of namespace default/pins is 4.0 MiB"),
     ],
 )
@@ -227,7 +230,7 @@ def test_a_removal_is_refused_until_the_pins_fit_and_then_keeps_them_all(
     tmp_path, policy, blocks, limit
 ):
     with (
-        started(tmp_path, zones=1, shards=2) as cluster,
+        started(tmp_path, zones=1, shards=2, disk_bytes=DISK_BYTES) as cluster,
         connect(cluster, 1, **policy) as client,
     ):
         prompts = pin_until(client, blocks)
@@ -246,7 +249,10 @@ def test_a_removal_is_refused_until_the_pins_fit_and_then_keeps_them_all(
 
 @pytest.mark.usefixtures("short_timers")
 def test_pins_that_outgrow_the_room_during_a_removal_are_kept(tmp_path):
-    with started(tmp_path, zones=1, shards=2) as cluster, connect(cluster, 1) as client:
+    with (
+        started(tmp_path, zones=1, shards=2, disk_bytes=DISK_BYTES) as cluster,
+        connect(cluster, 1) as client,
+    ):
         prompts = pin_until(client, 200)
         remove(cluster, bytes_per_s=250_000)
         prompts += pin_until(client, 140)
