@@ -240,7 +240,9 @@ class Nemesis:
     async def _restarted(self, *hosts: Host) -> None:
         for host in hosts:
             host.process.kill()
-        await asyncio.to_thread(restart, hosts)
+        host_nodes = [host for host in hosts if host in self._cluster.host_nodes]
+        await asyncio.to_thread(restart, [host for host in hosts if host not in host_nodes])
+        await asyncio.to_thread(restart, host_nodes)  # which only wait until members serve
 
     # ------------------------------------------------------------ shared steps
 
