@@ -595,7 +595,8 @@ class DataProcess:
             return reply if writer is None or writer.has_working_drive else writer.pin_error()
         syncs = [self._migration_feed.sync()] if self._migration_feed.record_unpin(request) else []
         if self._pin_log is not None:
-            syncs.append(self._pin_log.sync(SYNC_TIMEOUT_S))
+            # The blocks of pins can keep the disk busy for long.
+            syncs.append(self._pin_log.sync(_PIN_WRITE_S if request.pinned else SYNC_TIMEOUT_S))
         if writer is not None:
             syncs.append(writer.write_pins(request.namespace, request.keys, _PIN_WRITE_S))
         return _after(asyncio.gather(*syncs), reply) if syncs else reply
@@ -618,7 +619,7 @@ class DataProcess:
         with contextlib.suppress(DeadlineError):  # the reply has those that were written
             await self._tiers.demoter.write_pins(request.namespace, keys, request.wait_s)
         if saved := self._driver.apply(request):
-            await self._pin_log.sync(SYNC_TIMEOUT_S)
+            await self._pin_log.sync(_PIN_WRITE_S)
         return saved
 
     def _apply_effect(self, effect: Effect) -> None:
