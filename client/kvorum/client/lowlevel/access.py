@@ -8,6 +8,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from kvorum.client.api.sync import Client
 from kvorum.client.cluster.usage_meter import BilledBlocks
 from kvorum.client.monitoring.metrics import ClientMetrics
+from kvorum.client.ops.async_driver import AsyncDriver
 from kvorum.client.types.metadata import ClusterMetadata
 from kvorum.client.types.results import Fetched, Hit, LocatedBlock
 from kvorum.core import limits
@@ -16,6 +17,11 @@ from kvorum.core.keys import KnownKeys, named_block_key
 from kvorum.core.status.supply import Source
 from kvorum.v1 import usage_pb2
 from kvorum.wire.connections.shared_memory import SharedMemory
+
+
+def driver(client: Client) -> AsyncDriver:
+    """Return the driver of an open client, for the registry of pins. On the client's loop."""
+    return client.core.use()
 
 
 def metadata(client: Client) -> ClusterMetadata | None:

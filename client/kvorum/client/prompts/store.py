@@ -372,7 +372,7 @@ class Table:
 
     def run(self, call: Callable[[AsyncDriver], Awaitable[T]]) -> T:
         """Run a function of the client's driver on its event loop, like any other call."""
-        return self._call("", lambda _: call(self.client.core.use()), self._timeout_s)
+        return self._call("", lambda _: call(access.driver(self.client)), self._timeout_s)
 
     def submit(self, call: Callable[[AsyncNamedValues], Awaitable[T]]) -> Future[T]:
         """Run `call` on the table's event loop, without a time limit."""

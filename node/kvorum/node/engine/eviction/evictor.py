@@ -126,9 +126,9 @@ class Evictor:
         self._scan_at_ms = self._clock.now_ms + len(self._rows.flags) // _ROWS_PER_MS
         return True
 
-    def spill_pins(self, size_bytes: int) -> bool:
+    def spill_pins(self, size_bytes: int, namespaces: Collection[Namespace] = ()) -> bool:
         """Offload about `size_bytes` of pinned blocks that have a copy; return whether any has."""
-        table, rows = self._rows, self._spillable((), are_pinned=True)
+        table, rows = self._rows, self._spillable(namespaces, are_pinned=True)
         # Leased blocks go last, because a client may have mapped them.
         is_leased = ~self._retention.leases.are_over(rows)
         depth = table.all_index[rows].astype(np.int64)

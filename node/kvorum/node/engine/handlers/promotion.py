@@ -13,7 +13,13 @@ from itertools import accumulate
 from typing import Final
 
 from kvorum.core import error_fields
-from kvorum.core.errors import InternalError, KvorumError, OverloadedError
+from kvorum.core.errors import (
+    ArenaFullError,
+    InternalError,
+    KvorumError,
+    OverloadedError,
+    QuotaError,
+)
 from kvorum.core.structures.columns import flattened, gather, grouped, records, take
 from kvorum.node.engine.events.base import Extent
 from kvorum.node.engine.events.tiers import (
@@ -195,10 +201,22 @@ class PromotionHandler:
             if event.purpose is Purpose.WARM:
                 count = min(count, self._count_in_pinned_share(grant.rows, sizes))
             wanted = parts[: count * grant.namespace.parts]
-            grant.runs = self._reservations.stage_leading(grant.namespace, wanted)
+            grant.runs = self._stage(grant.namespace, wanted, sizes[0], event)
         except KvorumError:
             if event.purpose is not Purpose.READ or not self._take_buffers(grant, parts, event):
                 raise
+
+    def _stage(
+        self, namespace: Namespace, parts: list[Extent], first_bytes: int, event: BeginPromote
+    ) -> list[int]:
+        """Pins may fill the arena or a quota, which must not make those on disk unreadable."""
+        is_awaited = event.purpose in (Purpose.READ, Purpose.COPY) and not event.is_ahead
+        while True:
+            try:
+                return self._reservations.stage_leading(namespace, parts)
+            except (ArenaFullError, QuotaError):
+                if not (is_awaited and self._reservations.spill_pins_for(namespace, first_bytes)):
+                    raise
 
     def _would_drop_blocks(self, namespace: Namespace, size: int) -> bool:
         """Whether making room would undo the gain of compression, as no victim has a cold copy."""

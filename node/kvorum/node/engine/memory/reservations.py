@@ -143,7 +143,7 @@ class Reservations:
                     raise
             except QuotaError:
                 full = next(one for one in self.quotas.of(namespace) if not one.has_room(need))
-                if not (full.could_fit(need) and self._evictor.spill(need, full.namespaces)):
+                if not (full.could_fit(need) and self._spill_any(need, full.namespaces)):
                     self._counters.refused_quota += 1
                     raise
 
@@ -184,6 +184,11 @@ class Reservations:
         parts = self._parts
         frames = parts.frame_sizes(run), parts.checksums(run), parts.runs.codec[run]
         return self.stage_optional(namespace, *frames, stored_bytes)
+
+    def spill_pins_for(self, namespace: Namespace, need: int) -> bool:
+        """Make room for a read where only written pins are left; return whether any has left."""
+        full = [one for one in self.quotas.of(namespace) if not one.has_room(need)]
+        return self._evictor.spill_pins(need, full[0].namespaces if full else ())
 
     def stage_leading(self, namespace: Namespace, parts: Sequence[Extent]) -> list[int]:
         """`stage_optional` the parts of as many leading blocks as fit; raise if none does."""
@@ -333,9 +338,10 @@ class Reservations:
         if allocator.used_bytes == before:
             self._spill_any(before - size_bytes)
 
-    def _spill_any(self, size_bytes: int) -> bool:
+    def _spill_any(self, size_bytes: int, namespaces: Sequence[Namespace] = ()) -> bool:
         """The last resort, when no block is evictable. Return whether it has freed memory."""
-        return self._evictor.spill(size_bytes) or self._evictor.spill_pins(size_bytes)
+        evictor = self._evictor
+        return evictor.spill(size_bytes, namespaces) or evictor.spill_pins(size_bytes, namespaces)
 
     def unstage_many(self, namespace: Namespace, runs: Sequence[int]) -> None:
         """`unstage` for many runs."""

@@ -24,44 +24,36 @@ SILENT = object()
 
 
 async def offered(**responses):
-    """A response is an error, `SILENT` until it is found down, the refused indices, or fields."""
+    """A response is an error, `SILENT` until it is found down, or the saved indices."""
     down = set()
 
     def peer(member):
-        async def call(_method, _request, _timeout_s):
-            response = responses.get(member.name, ())
+        async def call(_method, request, _timeout_s):
+            response = responses.get(member.name, range(len(request.marks)))
             if response is SILENT:
                 down.add(member)
                 await asyncio.Event().wait()
             if isinstance(response, Exception):
                 raise response
-            fields = response if isinstance(response, dict) else {"refused": response}
-            return host_pb2.HoldPinsResponse(**fields)
+            return host_pb2.HoldPinsResponse(saved=response)
 
         return SimpleNamespace(call=call, host=SimpleNamespace(HoldPins=None))
 
     marks = [{"key": key, "slot": slot} for key, slot in SLOTS.items()]
     request, channels = host_pb2.HoldPinsRequest(marks=marks), SimpleNamespace(peer=peer)
-    return await offer_pins(request, RECORD, MAP, channels, lambda member: member not in down)
-
-
-async def taken(**responses):
-    return (await offered(**responses)).taken
+    return await offer_pins(request, RECORD, MAP, channels, lambda member: member not in down, 30.0)
 
 
 @timed
-async def test_a_pin_is_saved_only_if_every_replica_has_it_on_a_drive():
-    both, first = {"saved": [0, 1]}, {"saved": [0]}
-    assert (await offered(a0=both, b0=both, c0=first)).saved == {b"first"}
-    assert not (await offered(a0=both, b0=both, c0=UnavailableError("down"))).saved
+async def test_a_pin_is_pending_until_every_replica_that_responds_has_written_it():
+    assert (await offered(c0=[0])).pending == {b"second"}
+    assert not (await offered(c0=UnavailableError("down"))).pending
 
 
 @timed
 async def test_a_pin_is_written_if_one_replica_has_it_on_disk():
-    refused = {"refused": [0, 1]}
-    found = await offered(a0=refused, b0={"saved": [1], "refused": [0]}, c0=refused)
-    assert found.written == {b"second"}, "an index is into that member's part"
-    assert found.taken == {b"second", b"other shard"}
+    found = await offered(a0=[], b0=[1], c0=[])
+    assert found.written == {b"second", b"other shard"}, "an index is into that member's part"
 
 
 @pytest.mark.parametrize(
@@ -70,5 +62,6 @@ async def test_a_pin_is_written_if_one_replica_has_it_on_disk():
 )
 @timed
 async def test_a_pin_needs_one_replica_that_responds(failure):
-    assert await taken(a0=failure, b0=failure) == set(SLOTS)
-    assert await taken(a0=failure, b0=failure, c0=failure) == {b"other shard"}
+    assert (await offered(a0=failure, b0=failure)).written == set(SLOTS)
+    found = await offered(a0=failure, b0=failure, c0=failure)
+    assert (found.written, len(found.errors[b"first"])) == ({b"other shard"}, 3)

@@ -1,10 +1,12 @@
 """A member's disk limits its pins, and `pinned_bytes_max` is only their share of the arena."""
 
+import pytest
+
 from kvorum.core.errors import OverloadedError, QuotaError
-from kvorum.node.engine.events.blocks import DropOverwritten, Pin, SetQuota
+from kvorum.node.engine.events.blocks import DropOverwritten, Pin, SetQuota, Tick
 from kvorum.node.engine.events.cluster import ListPins, MergePins
 from kvorum.node.engine.events.load import GetPinnedBytes
-from kvorum.node.engine.events.tiers import ListUnpinnedCopies
+from kvorum.node.engine.events.tiers import BeginPromote, CommitPromote, ListUnpinnedCopies, Purpose
 from kvorum.node.engine.index.pins import MarkState, RestorePins, SavedMark
 from tests.unit.node.engine.prompts import PAGE, key_of, slot, words
 from tests.unit.node.host.pin_holders import DIGEST, RECORD, SPACE, Holder
@@ -50,6 +52,19 @@ def test_pins_that_are_only_on_disk_count_toward_a_quota():
     member.handle(SetQuota(SPACE.tenant, 6 * PAGE))
     assert pin(member, "abcdef") is None
     assert isinstance(pin(member, "x"), QuotaError)
+
+
+@pytest.mark.parametrize("quota_blocks", [0, 2])
+def test_a_pin_is_read_back_although_pins_fill_the_arena_or_a_lowered_quota(quota_blocks):
+    member = Holder(disk_blocks=32, capacity_bytes=4 * PAGE, pinned_bytes_max=4 * PAGE)
+    pin(member, "abcdefgh")
+    member.handle(SetQuota(SPACE.tenant, quota_blocks * PAGE))
+    for word in "a", "ab":
+        member.ahead_ms += 60_000  # the last block no longer waits for its reader
+        member.handle(Tick())
+        batch = member.handle(BeginPromote(SPACE, (key_of(word),), Purpose.READ))
+        assert member.handle(CommitPromote(batch.grant_id)) == [0]
+    assert member.shows("abcdefgh") == "P" * 8
 
 
 def test_pins_leave_most_of_the_index_to_other_blocks():
