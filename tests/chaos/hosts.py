@@ -40,9 +40,15 @@ _PATHS: Final = (
 
 
 class HostLoad:
-    """The workload of `kvorum chaos` for host nodes, and its results."""
+    """The workload of `kvorum chaos` for host nodes, and its results.
 
-    def __init__(self, cluster: ChaosCluster, factory: ClientFactory, seed: int) -> None:
+    Only a run that `has_all_faults` has to take every path.
+    """
+
+    def __init__(
+        self, cluster: ChaosCluster, factory: ClientFactory, seed: int, *, has_all_faults: bool
+    ) -> None:
+        self._paths = _PATHS if has_all_faults else ()
         self.timeline = Timeline()
         self.counts: Counter[str] = Counter()
         self._names = [host.member.name for host in cluster.host_nodes]
@@ -112,7 +118,7 @@ class HostLoad:
     @property
     def lacking(self) -> list[str]:
         """The counts which show that an intended path did not run."""
-        minimums = dict.fromkeys(_PATHS, 1) | {"hosts_audited": len(self._names)}
+        minimums = dict.fromkeys(self._paths, 1) | {"hosts_audited": len(self._names)}
         return [name for name, least in minimums.items() if self.counts[name] < least]
 
     @property

@@ -121,7 +121,7 @@ async def run(
         pins = [PinLoad(reach), PinLoad(reach, names)] if hosts else [PinLoad(reach)]
         for one in pins:
             await one.start(SERVES_AGAIN_S)
-        on_hosts = HostLoad(cluster, reach, seed) if hosts else None
+        on_hosts = HostLoad(cluster, reach, seed, has_all_faults=not kinds) if hosts else None
         if on_hosts:
             nemesis = HostNemesis(cluster, network, probes, watcher, seed, load=on_hosts)
         else:
