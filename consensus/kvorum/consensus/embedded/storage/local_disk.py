@@ -10,7 +10,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
 from typing import Final, TypeVar
@@ -30,12 +30,16 @@ from kvorum.consensus.embedded.ports import (
 )
 from kvorum.consensus.errors import DiskFailedError, DiskFullError
 from kvorum.system import ballast
+from kvorum.system.files import reserve
 
 _MODE: Final = 0o600
 DESCRIPTOR_WAIT_S_MAX: Final = 300.0
 """Time without a free file descriptor after which the disk counts as failed."""
 _DESCRIPTOR_POLL_S: Final = 0.05
 _REFILL_S: Final = 1.0
+_AHEAD_BYTES: Final = 256 << 10
+"""Allocated beyond the end of the log, so that an idle group needs no new space for hours."""
+_STAT_BLOCK_BYTES: Final = 512
 _T = TypeVar("_T")
 
 
@@ -116,6 +120,8 @@ class LocalDisk:
         match operation:
             case Append(name, data):
                 file, rest = self._with_room(lane, self._open, name), memoryview(data)
+                if lane is Lane.LOG:
+                    _allocate_ahead(file, rest.nbytes)
                 while rest:
                     rest = rest[self._with_room(lane, os.write, file, rest) :]
             case Sync(name):
@@ -227,6 +233,14 @@ class LocalDisk:
     def wait_released(self, timeout_s: float) -> bool:
         """Block until `close` has released the directory; return False on timeout."""
         return self._released.wait(timeout_s)
+
+
+def _allocate_ahead(file: int, size_bytes: int) -> None:
+    status = os.fstat(file)
+    end = status.st_size + size_bytes
+    if end > status.st_blocks * _STAT_BLOCK_BYTES:
+        with suppress(OSError):  # the append then uses the ballast
+            reserve(file, end + _AHEAD_BYTES)
 
 
 def _sync_folder(path: Path) -> None:
