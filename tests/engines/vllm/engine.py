@@ -125,14 +125,18 @@ class Engine:
 
     def overwrite_pages(self):
         """Destroy vLLM's KV, so that a load which writes nothing gives another answer."""
-        if self.route == "direct":
-            self.forget()
+
+        def overwrite(_worker):  # each rank may have its own process
             outermost = get_kv_transfer_group()
             for connector in getattr(outermost, "sub_connectors", [outermost]):
                 if pages := getattr(connector, "_pages", None):
                     with torch.inference_mode():
                         for tensor in pages.layout.tensors:
                             tensor.zero_()
+
+        if self.route == "direct":
+            self.forget()
+            self.llm.collective_rpc(overwrite)
 
     def assert_restores(self, prompt, cached_tokens, tolerance=2e-3, **options):
         before = self.billed()
