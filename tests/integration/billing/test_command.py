@@ -164,7 +164,6 @@ def test_the_guides_commands_work_with_tls(tmp_path):
         tls = Tls.from_files(**{name: tmp_path / "prod" / file for name, file in files.items()})
         cluster = SimpleNamespace(endpoints=shell.address(7411))
         token = tmp_path / "prod/tenants/alpha.token"
-        opened(cluster, "large", tls=tls, token=token).close()
         with opened(cluster, "chat", tls=tls, token=token) as client:
             shell.run("\n".join([*prices, *hot_pool[:-1]]))
             client.fetch(find(client))

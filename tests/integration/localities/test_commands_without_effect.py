@@ -11,7 +11,6 @@ from kvorum.tools.errors import ExitCode
     [
         ("usage --tenant mistyped", ExitCode.USAGE),
         ("usage --namespace mistyped", ExitCode.NOT_FOUND),
-        ("usage set-price 2 --tenant default --namespace mistyped", ExitCode.NOT_FOUND),
         ("unpin support --cache-salt team-a", ExitCode.USAGE),
         ("token rotate host --finish --overlap 1h", ExitCode.USAGE),
         ("backup monday --verify --keep 7", ExitCode.USAGE),

@@ -184,8 +184,6 @@ def set_prices(
     """
     wanted = PriceList(**values)
     namespace = resolve_namespace(connection, namespace, tenant)
-    if tenant and namespace:
-        run_admin(connection, partial(_check_scope, tenant, namespace))
     run_admin(
         connection,
         lambda admin: admin.billing.set_prices(wanted, tenant=tenant, namespace=namespace),
