@@ -204,4 +204,4 @@ def test_a_member_reports_its_pins_by_slot(fleet):
         client.pin(prompt.tokens)
         report = member_report(fleet)
     assert sorted(report.pinned_bytes.values()) == [4 * BLOCK_BYTES, 16 * BLOCK_BYTES]
-    assert report.pinned_bytes_max == 8 * MIB
+    assert report.pinned_bytes_max > 16 * MIB, "its disk limits the pins, and not its arena"
