@@ -10,7 +10,7 @@ import pytest
 
 from kvorum.cli import LocalCluster, LocalSettings
 from kvorum.client import NamespacePolicy
-from kvorum.core.errors import ArenaFullError, KvorumError, OverloadedError, TooLargeError
+from kvorum.core.errors import ArenaFullError, KvorumError, TooLargeError
 from kvorum.v1 import cache_pb2, cluster_pb2, status
 from tests.integration.classes.conftest import Connect
 from tests.integration.support.clusters import MIB, ProxiedCluster, pid_of
@@ -62,21 +62,13 @@ def huge(seed: int, number: int, payload: bytes) -> Block:
     return Block(draw_bytes(64, seed, 1, number), payload)
 
 
-def pin_until_refused(wire: Wire, scope: Scope, seed: int, payload: bytes) -> list[Block]:
-    """Store and pin until a pin or a store is refused; return what is pinned."""
-    pinned: list[Block] = []
-    for number in range(2 * ARENA // HUGE):
-        block = huge(seed, number, payload)
-        [result] = wire.put(scope, [block])
-        if result.outcome != STORED:
-            assert isinstance(status.from_detail(result.error), ArenaFullError)
-            return pinned
-        try:
-            assert wire.pin(scope, [block]) == [0]
-        except OverloadedError:
-            return pinned
-        pinned.append(block)
-    raise AssertionError("more than the arena was pinned")
+def pin_half(wire: Wire, scope: Scope, seed: int, payload: bytes) -> list[Block]:
+    """Store and pin the share of the arena that pins keep; return those blocks."""
+    pinned = [huge(seed, number, payload) for number in range(ARENA // 2 // HUGE)]
+    for block in pinned:
+        assert [result.outcome for result in wire.put(scope, [block])] == [STORED]
+        assert wire.pin(scope, [block]) == [0]
+    return pinned
 
 
 @pytest.mark.release
@@ -85,13 +77,13 @@ def test_memory_stays_bounded_while_writing_twenty_times_the_arena(
 ) -> None:
     """Goal: resident memory stays within arena + 150 MB; eviction continues; pinned blocks stay.
 
-    Method: pin as much as the node allows, then write twenty times the arena in huge blocks and
+    Method: pin half of the arena, then write twenty times the arena in huge blocks and
     in tiny ones, in turn, while a thread samples the resident memory of the process.
     """
     payload = draw_bytes(HUGE, seed)
     with Wire(small.endpoints[0]) as wire, watched(pid_of(small, "kvorum-a-0")) as samples:
         scope = wire.create(name, OPAQUE)
-        pinned = pin_until_refused(wire, scope, seed, payload)
+        pinned = pin_half(wire, scope, seed, payload)
         state = wire.status()
         assert state.pinned_bytes >= ARENA // 3
         written = 0
@@ -115,18 +107,18 @@ def test_memory_stays_bounded_while_writing_twenty_times_the_arena(
     assert max(samples) <= ARENA + OVERHEAD, f"peak {max(samples) / MIB:.0f} MiB"
 
 
-def test_full_arena_is_a_typed_error_until_blocks_are_unpinned(
+def test_full_arena_is_a_typed_error_while_its_blocks_are_leased(
     small: LocalCluster, name: str, seed: int
 ) -> None:
     """Goal: what cannot be stored is refused as ARENA_FULL, at once, and nothing is lost.
 
-    Method: pin all that may be pinned and lease the rest; the next store is refused and leaves
-    nothing; after the pins end, the same store succeeds.
+    Method: pin half of the arena, and lease blocks until the pins have left for the disk; the next
+    store is refused and leaves nothing; without the leased blocks, the same store succeeds.
     """
     payload = draw_bytes(HUGE, seed)
     with Wire(small.endpoints[0]) as wire:
         scope = wire.create(name, OPAQUE)
-        pinned = pin_until_refused(wire, scope, seed, payload)
+        pinned = pin_half(wire, scope, seed, payload)
         refused, error = store_until_refused(wire, scope, seed, payload)
         assert isinstance(error, ArenaFullError)
         assert error.retryable
@@ -135,6 +127,8 @@ def test_full_arena_is_a_typed_error_until_blocks_are_unpinned(
         assert state.staged_bytes == 0
         assert state.counters["refused_arena_full"] > 0
 
+        wire.delete(scope, [huge(seed, 50_000 + at, payload) for at in range(ARENA // HUGE)])
+        assert all(bytes(one.data) == payload for one in wire.get_blocks(scope, pinned))
         assert wire.unpin(scope, pinned) == [0] * len(pinned)
         assert [r.outcome for r in wire.put(scope, [refused])] == [STORED]
         assert bytes(wire.get_blocks(scope, [refused])[0].data) == payload

@@ -11,10 +11,12 @@ import pytest
 
 from kvorum.client import AsyncClient, Client
 from kvorum.client.lowlevel.chains import ChainOps
+from kvorum.client.ops.blocks import BlockOps
 from kvorum.client.ops.pins import registry, tables
 from kvorum.client.ops.pins.entries import Pin, label_of
 from kvorum.client.prompts import ContextSettings, PinnedPrefixes, PromptStore, SharedContexts
 from kvorum.core.errors import (
+    DeadlineError,
     InvalidArgumentError,
     KvorumError,
     NamespaceNotFoundError,
@@ -70,6 +72,20 @@ def test_pin_prefills_only_what_is_missing(pins, client):
     assert pinned(client, SYSTEM, "salt") == 20
     assert pins.names() == {"a": len(SYSTEM)}
     assert (pins.unpin("a"), pins.unpin("a"), pinned(client, SYSTEM, "salt")) == (True, False, 0)
+
+
+def test_a_pin_continues_after_a_node_has_ended_its_call_for_time(client, monkeypatch):
+    """A node's `call_s_max` is shorter than the time for which a long prompt is written."""
+    pin, errors = BlockOps.pin, [DeadlineError("deadline exceeded")] * 2
+
+    async def interrupted(*arguments, **options):
+        if options["pinned"] and errors:
+            raise errors.pop()
+        return await pin(*arguments, **options)
+
+    monkeypatch.setattr(BlockOps, "pin", interrupted)
+    assert client.pin(compute(client, SYSTEM)) == pinned(client, SYSTEM) == 20
+    assert not errors
 
 
 def test_a_missing_prefix_does_not_replace_a_pinned_one(pins, client, caplog):

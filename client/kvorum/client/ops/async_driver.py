@@ -6,6 +6,7 @@ whatever that did not finish.
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import functools
 import logging
@@ -81,6 +82,8 @@ _FAILURES: Final = frozenset(
 """Miss reasons with which a call counts as failed in the metrics."""
 _PIN_BYTES_PER_S: Final = 50e6
 """The rate of a slow volume."""
+_PIN_RETRY_S_MIN: Final = 1.0
+_PIN_PAUSE_S: Final = 0.05
 
 
 class AsyncDriver:
@@ -515,15 +518,20 @@ class AsyncDriver:
             meta, deadline = await self.begin(confirms_absence=not pinned)
             blocks = block_ids(meta, known)
             deadline += self._extra_s(len(blocks))
-            if pinned and not meta.strong:
+            is_written = pinned and not meta.strong
+            if is_written:
                 deadline += await self._write_s(meta, blocks, deadline)
-            return await self.with_redirects(
-                meta,
-                deadline,
-                lambda meta: self._block_ops.pin(
-                    meta, blocks, deadline, pinned=pinned, ttl_ms=ttl_ms
-                ),
+            send = functools.partial(
+                self._block_ops.pin, blocks=blocks, deadline=deadline, pinned=pinned, ttl_ms=ttl_ms
             )
+            while True:
+                try:
+                    return await self.with_redirects(meta, deadline, send)
+                except DeadlineError:
+                    # A node ends each call after `call_s_max`. The next continues its writes.
+                    if not is_written or time.monotonic() + _PIN_RETRY_S_MIN >= deadline:
+                        raise
+                await asyncio.sleep(_PIN_PAUSE_S)
         return 0
 
     async def stat(

@@ -7,6 +7,7 @@ restored at a start, and offered until a member has them.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 import math
 import time
@@ -125,20 +126,19 @@ class PinHandoff:
 
     async def _keep_leased(self, record: NamespaceRecord, keys: tuple[bytes, ...]) -> None:
         """Keep this host's blocks from eviction while members copy them; return if one is lost."""
-        touch = Touch(record.id, record.fingerprint.digest(), keys, round(1000 * _LEASE_S))
-        absent_at_first = None
-        while True:
-            # Most pins end before this, and their blocks are too recently used to be evicted.
-            await asyncio.sleep(_LEASE_S / 4)
-            try:
-                misses, _ = await self._driver.apply(touch)
-            except KvorumError:  # the namespace was deleted, or the host no longer serves it
-                return
-            absent = sum(miss is not None for miss in misses)
-            if absent_at_first is None:  # the members have those
-                absent_at_first = absent
-            elif absent > absent_at_first:
-                return
+        digest = record.fingerprint.digest()
+
+        async def count_absent(lease_s: float) -> int:
+            touch = Touch(record.id, digest, keys, round(1000 * lease_s))
+            misses, _ = await self._driver.apply(touch)
+            return sum(miss is not None for miss in misses)
+
+        with contextlib.suppress(KvorumError):  # the namespace was deleted, or is no longer served
+            # Most pins end before the first lease, and their blocks are too recently used to go.
+            absent = on_members = await count_absent(0.0)
+            while absent <= on_members:
+                await asyncio.sleep(_LEASE_S / 4)
+                absent = await count_absent(_LEASE_S)
 
     async def _offer(
         self, record: NamespaceRecord, marks: Sequence[PinMark], timeout_s: float

@@ -195,7 +195,8 @@ async def _check_room(
     new = [mark for mark, stat in zip(marks, stats, strict=True) if not stat.pinned]
     if (needed_bytes := sum(mark.size_bytes for mark in new)) > room_bytes:
         raise OverloadedError(
-            f"cannot pin {needed_bytes} more bytes: a member has room for {room_bytes}",
+            f"cannot pin {needed_bytes} more bytes: a member has room for {room_bytes} "
+            "on its disks and within the quotas",
             field=error_fields.PINNED_MAX,
             hint="unpin blocks, give the members' disks more space, or raise the quota",
         )
