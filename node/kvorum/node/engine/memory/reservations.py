@@ -143,7 +143,7 @@ class Reservations:
                     raise
             except QuotaError:
                 full = next(one for one in self.quotas.of(namespace) if not one.has_room(need))
-                if not (full.could_fit(need) and self._spill_any(need, full.namespaces)):
+                if not (full.could_fit(need) and self._evictor.spill(need, full.namespaces)):
                     self._counters.refused_quota += 1
                     raise
 
@@ -338,10 +338,9 @@ class Reservations:
         if allocator.used_bytes == before:
             self._spill_any(before - size_bytes)
 
-    def _spill_any(self, size_bytes: int, namespaces: Sequence[Namespace] = ()) -> bool:
+    def _spill_any(self, size_bytes: int) -> bool:
         """The last resort, when no block is evictable. Return whether it has freed memory."""
-        evictor = self._evictor
-        return evictor.spill(size_bytes, namespaces) or evictor.spill_pins(size_bytes, namespaces)
+        return self._evictor.spill(size_bytes) or self._evictor.spill_pins(size_bytes)
 
     def unstage_many(self, namespace: Namespace, runs: Sequence[int]) -> None:
         """`unstage` for many runs."""
