@@ -231,7 +231,8 @@ async def test_calls_without_payload_go_to_every_replica(
     assert await client.delete(case.tokens) == 3
     assert not cluster.node("a").blocks
     assert not cluster.node("c").blocks
-    for method, calls in {"Touch": 1, "Pin": 1, "Unpin": 1, "Stat": 1, "Delete": 1}.items():
+    # A pin first reads the sizes of its blocks.
+    for method, calls in {"Touch": 1, "Pin": 1, "Unpin": 1, "Stat": 2, "Delete": 1}.items():
         assert [node.calls[method] for node in cluster.nodes.values()] == [calls] * 3
 
 

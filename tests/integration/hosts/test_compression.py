@@ -1,7 +1,6 @@
 """Nodes compress an engine's opaque blocks, and every kind of reader gets the original bytes."""
 
 from contextlib import closing
-from dataclasses import replace
 
 import numpy as np
 import pytest
@@ -99,7 +98,10 @@ def test_members_compress_keyed_values_by_their_type_and_refill_each_other(dtype
     is_compressed = dtype == "torch.bfloat16"
     with LocalCluster(LocalSettings(zones=3 if is_compressed else 1, drain_s=0)) as cluster:
         options = {"endpoints": cluster.endpoints, "codec": "lossless"}
-        settings = ConnectorSettings.parse(options).with_dtype(dtype)
+        lossless = ConnectorSettings.parse(options).with_dtype("torch.bfloat16")
+        # An engine with KV of 8 bits cannot state the codec, but its namespace may have it.
+        KeyedStore(lossless, keyed_fingerprint("engine", "pages"), 128).close()
+        settings = ConnectorSettings.parse({"endpoints": cluster.endpoints}).with_dtype(dtype)
         with closing(KeyedStore(settings, keyed_fingerprint("engine", "pages"), 128)) as store:
 
             def counts(name):
@@ -120,8 +122,8 @@ def test_members_compress_keyed_values_by_their_type_and_refill_each_other(dtype
                 cluster.restart(name)
                 eventually(lambda: counts("blocks") == 2 * len(values))
             else:  # a block of another namespace shows that the encoder has had its turn
-                other = replace(settings, element_type="bfloat16")
-                with closing(KeyedStore(other, keyed_fingerprint("other", "pages"), 128)) as second:
+                other = keyed_fingerprint("other", "pages")
+                with closing(KeyedStore(lossless, other, 128)) as second:
                     assert all(second.put(values[:1]))
                 eventually(lambda: counts("warm_recoded_blocks"))
                 assert counts("warm_recoded_blocks") == 1
