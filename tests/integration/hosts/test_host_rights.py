@@ -38,7 +38,7 @@ ALLOWED = {
     "EdgeService.ReportUse": "member",
     "GroupService.Follow": "member",
     "HostService.Describe": "host",
-    "HostService.HoldPins": "member host",
+    "HostService.HoldPins": "member",
     "MembershipService.Join": "member",
 }
 """The nodes on which a host may call each RPC. Every other call must be denied."""

@@ -52,7 +52,7 @@ def test_the_members_take_the_pins_that_they_had_no_room_for(tmp_path):
             del cluster.process(name)._command[: len(old)]
             cluster.restart(name)
         with connect(cluster) as client:
-            eventually(partial(pins_on_host, client, prompt), holds=lambda count: count == 0)
+            eventually(lambda: client.status()[0].counters["cold_records"] == 48)
 
         cluster.kill(HOST)
         shutil.rmtree(cluster.directory / "state" / HOST)
