@@ -84,7 +84,7 @@ def test_readers_decode_by_the_part_and_not_by_their_policy(site: Site, transpor
     kv = smooth(2)
     with connect(site, "lossless", transport) as writer:
         assert writer.store(TOKENS, kv).stored == BLOCKS
-    with connect(site, "raw", transport) as reader:
+    with site.client(MODEL, settings={"transport": transport}) as reader:  # raw, by default
         fetched = reader.fetch(reader.lookup(TOKENS))
         assert fetched.kv is not None
         assert fetched.kv.tobytes() == kv.tobytes()
