@@ -168,6 +168,17 @@ async def test_an_asyncio_client_counts_overlapping_pins(site, client):
     assert pinned(client, new) == 0
 
 
+def test_only_a_host_namespace_refuses_pins_beside_an_idle_ttl(site):
+    client = site.client(policy={"idle_ttl_s": 3600})
+    compute(client, SYSTEM)
+    if site.locality == "host":
+        with pytest.raises(InvalidArgumentError, match="idle TTL"):
+            client.pin(SYSTEM)
+        assert pinned(client, SYSTEM) == 0
+    else:
+        assert client.pin(SYSTEM) == 20
+
+
 def test_a_pin_without_an_entry_outlasts_other_pins_and_can_be_released(pins, client):
     old, new = versions(client)
     pin_blocks(client, old)

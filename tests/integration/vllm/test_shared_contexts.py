@@ -219,15 +219,6 @@ def test_nothing_runs_by_default(start):
     assert start(shared_contexts=None, request_params=True).side.actions.contexts is None
 
 
-@direct_route
-def test_an_idle_ttl_on_host_nodes_warns_once(start, caplog):
-    engine = start(idle_ttl_s="1h")
-    ask(engine, 20)
-    pinned_context(engine)
-    assert engine.meta.home
-    assert caplog.text.count("the idle TTL removes the members' copies") == 1
-
-
 @pytest.mark.slow
 def test_an_idle_context_is_released(start, monkeypatch):
     engine = start()

@@ -370,7 +370,7 @@ class Bootstrap:
             cluster_incarnation=incarnation,
             has_size_limit=bool(namespace.policy.ttl_ms or namespace.policy.quota_bytes),
             home=home,
-            has_idle_ttl=namespace.policy.idle_ttl_ms > 0,
+            idles_on_hosts=namespace.policy.on_hosts and namespace.policy.idle_ttl_ms > 0,
         )
 
     async def _open_namespace(

@@ -129,6 +129,7 @@ class ClusterMetadata:
         zone_only: whether the client looks up and stores only in its own zone.
         cluster_incarnation: greater in a rebuilt cluster, whose epochs start again.
         home: the host node that takes all lookups, fetches and stores; None to use the members.
+        idles_on_hosts: whether the namespace is on host nodes and has an idle TTL.
         hot: slots read so often that every zone caches their blocks.
         mirrors: the other shards that serve some of those.
         edges: the edge nodes by name; none on the strong tier.
@@ -154,7 +155,7 @@ class ClusterMetadata:
     zone_only: bool = False
     cluster_incarnation: int = 0
     home: Member | None = None
-    has_idle_ttl: bool = False
+    idles_on_hosts: bool = False
     has_size_limit: bool = False
     hot: frozenset[int] = field(default=frozenset(), compare=False)
     mirrors: MirrorPlan = field(default_factory=dict, compare=False)

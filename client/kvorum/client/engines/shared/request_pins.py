@@ -17,7 +17,13 @@ from kvorum.client.ops.pins.entries import REQUEST_PREFIX, UNNAMED, Pins
 from kvorum.client.ops.pins.registry import is_out_of_room
 from kvorum.client.prompts.pins import PinnedPrefixes
 from kvorum.client.prompts.records import hashed_name, short_name
-from kvorum.core.errors import KvorumError, OverloadedError, QuotaError, UnavailableError
+from kvorum.core.errors import (
+    InvalidArgumentError,
+    KvorumError,
+    OverloadedError,
+    QuotaError,
+    UnavailableError,
+)
 
 _LOG: Final = logging.getLogger(__name__)
 
@@ -204,6 +210,9 @@ class RequestPins:
             )
         except OverloadedError as error:
             job.is_done |= is_out_of_room(error)  # each attempt would displace the contexts again
+            raise
+        except InvalidArgumentError:
+            job.is_done = True
             raise
         job.is_done = True
         # A conversation marks a longer prefix in each turn, which makes the last one redundant.

@@ -42,7 +42,13 @@ from kvorum.client.ops.pins.entries import (
 from kvorum.client.ops.pins.tables import STORE_DEFAULT, DriverCall, PinTables
 from kvorum.client.types.results import BlockStat
 from kvorum.core import error_fields
-from kvorum.core.errors import KvorumError, OverloadedError, QuotaError, UnavailableError
+from kvorum.core.errors import (
+    InvalidArgumentError,
+    KvorumError,
+    OverloadedError,
+    QuotaError,
+    UnavailableError,
+)
 from kvorum.core.keys import KnownKeys, blocks_per_segment
 from kvorum.core.lookups.miss_reason import MissReason
 
@@ -88,7 +94,6 @@ class PinRegistry:
         self._block_tokens = block_tokens
         self._tables = tables
         self._store = store
-        self._has_warned = False
 
     def of_store(self, store: str) -> PinRegistry:
         """Return the registry of another store in the same namespace."""
@@ -143,6 +148,7 @@ class PinRegistry:
         A pin with a name needs all its blocks. After a failure, the former entry stays, and so does
         every pin that an entry needs. If the pin does not fit, shared contexts make way for it.
         """
+        await self._blocks(_check_idle_ttl)
         try:
             return await self._hold(name, pin, admit)
         except OverloadedError as error:
@@ -395,18 +401,20 @@ class PinRegistry:
     async def _set_pins(self, blocks: KnownKeys, until: float, driver: AsyncDriver) -> int:
         if not until:
             return await driver.pin(blocks, pinned=False)
-        self._warn_of_idle_ttl(driver)
         return await driver.pin(blocks, pinned=True, ttl_ms=pin_ttl_ms(until - time.time()))
 
-    def _warn_of_idle_ttl(self, driver: AsyncDriver) -> None:
-        meta = driver.meta
-        if meta and meta.home and meta.has_idle_ttl and not self._has_warned:
-            self._has_warned = True
-            _LOG.warning(
-                "pins will not outlast their host, because the idle TTL removes the members' "
-                "copies: namespace=%s; see `kvorum namespace update --idle-ttl 0`",
-                meta.namespace,
-            )
+
+async def _check_idle_ttl(driver: AsyncDriver) -> None:
+    """Refuse a pin that would expire on the members while hosts serve its hits."""
+    meta, _ = await driver.begin()
+    if meta.idles_on_hosts:
+        raise InvalidArgumentError(
+            f"namespace {meta.namespace} is on host nodes and has an idle TTL, "
+            "which would end the pin while it is in use",
+            field="namespace",
+            hint=f"run `kvorum namespace update {meta.namespace} --idle-ttl 0`; "
+            "`--ttl` also limits how long KV is kept",
+        )
 
 
 def _extends(pin: Pin, former: Pin | None) -> bool:
