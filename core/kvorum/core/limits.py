@@ -9,7 +9,7 @@ from typing import Final
 
 PROTOCOL_VERSION: Final = 1
 """The protocol version of this release."""
-PROTOCOL_LEVEL: Final = 1
+PROTOCOL_LEVEL: Final = 2
 """The highest protocol level that this release supports."""
 
 KEY_BYTES: Final = 64

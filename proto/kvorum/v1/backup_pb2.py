@@ -27,7 +27,7 @@ from kvorum.v1 import membership_pb2 as kvorum_dot_v1_dot_membership__pb2
 from kvorum.v1 import namespace_pb2 as kvorum_dot_v1_dot_namespace__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x16kvorum/v1/backup.proto\x12\tkvorum.v1\x1a\x16kvorum/v1/common.proto\x1a\x1akvorum/v1/membership.proto\x1a\x19kvorum/v1/namespace.proto\"\x9d\x02\n\x07\x43\x61talog\x12\x0f\n\x07\x63luster\x18\x01 \x01(\t\x12\x11\n\tkey_check\x18\x02 \x01(\x0c\x12\x10\n\x08revision\x18\x03 \x01(\x04\x12/\n\nnamespaces\x18\x04 \x03(\x0b\x32\x1b.kvorum.v1.CatalogNamespace\x12 \n\x06quotas\x18\x05 \x03(\x0b\x32\x10.kvorum.v1.Quota\x12&\n\x07tenants\x18\x06 \x03(\x0b\x32\x15.kvorum.v1.Credential\x12\r\n\x05hosts\x18\x07 \x03(\t\x12\x1b\n\x13\x63luster_incarnation\x18\x08 \x01(\x04\x12\x16\n\x0eprotocol_level\x18\t \x01(\r\x12\x1d\n\x15restored_incarnations\x18\n \x03(\x04\"8\n\x0b\x43ontrolPage\x12)\n\x07records\x18\x01 \x03(\x0b\x32\x18.kvorum.v1.ControlRecord\"~\n\rControlRecord\x12(\n\x06policy\x18\x01 \x01(\x0b\x32\x16.kvorum.v1.SavedPolicyH\x00\x12\x11\n\x07\x62illing\x18\x02 \x01(\x0cH\x00\x12(\n\x06ledger\x18\x03 \x01(\x0b\x32\x16.kvorum.v1.SavedLedgerH\x00\x42\x06\n\x04item\"*\n\x0bSavedPolicy\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x0c\"@\n\x0bSavedLedger\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12\x11\n\tnamespace\x18\x02 \x01(\t\x12\x0e\n\x06ledger\x18\x03 \x01(\x0c\"_\n\x10\x43\x61talogNamespace\x12\x0e\n\x06number\x18\x01 \x01(\r\x12\x12\n\ngeneration\x18\x02 \x01(\r\x12\'\n\tnamespace\x18\x03 \x01(\x0b\x32\x14.kvorum.v1.Namespace\"\xb7\x01\n\x05\x45ntry\x12\x11\n\tnamespace\x18\x01 \x01(\r\x12\x0b\n\x03key\x18\x02 \x01(\x0c\x12\x10\n\x08is_named\x18\x03 \x01(\x08\x12\x0c\n\x04slot\x18\x04 \x01(\r\x12\x17\n\x0f\x65xpires_unix_ms\x18\x05 \x01(\x04\x12\x0c\n\x04part\x18\x06 \x01(\r\x12\r\n\x05parts\x18\x07 \x01(\r\x12\x13\n\x0b\x66rame_sizes\x18\x08 \x03(\r\x12\x14\n\x0c\x66rame_crc32c\x18\t \x03(\x07\x12\r\n\x05\x63odec\x18\n \x01(\r\";\n\nEntryChunk\x12\x1f\n\x05\x65ntry\x18\x01 \x01(\x0b\x32\x10.kvorum.v1.Entry\x12\x0c\n\x04\x64\x61ta\x18\x02 \x01(\x0c\"Q\n\x14\x45xportCatalogRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12\r\n\x05local\x18\x02 \x01(\x08\"<\n\x15\x45xportCatalogResponse\x12#\n\x07\x63\x61talog\x18\x01 \x01(\x0b\x32\x12.kvorum.v1.Catalog\"Q\n\x14\x45xportControlRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12\r\n\x05local\x18\x02 \x01(\x08\"A\n\x15\x45xportControlResponse\x12(\n\x06record\x18\x01 \x01(\x0b\x32\x18.kvorum.v1.ControlRecord\"\xa9\x01\n\x14ImportControlRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12\x1a\n\x12source_incarnation\x18\x02 \x01(\x04\x12*\n\x06record\x18\x03 \x01(\x0b\x32\x18.kvorum.v1.ControlRecordH\x00\x12\x15\n\x0bis_complete\x18\x04 \x01(\x08H\x00\x42\x06\n\x04item\"\x17\n\x15ImportControlResponse\".\n\x0c\x45xportCursor\x12\x0f\n\x07section\x18\x01 \x01(\r\x12\r\n\x05\x61\x66ter\x18\x02 \x01(\x0c\"\xba\x01\n\x14\x45xportEntriesRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12\r\n\x05local\x18\x02 \x01(\x08\x12\r\n\x05slots\x18\x03 \x01(\x0c\x12/\n\nnamespaces\x18\x04 \x03(\x0b\x32\x1b.kvorum.v1.CatalogNamespace\x12\'\n\x06\x63ursor\x18\x05 \x01(\x0b\x32\x17.kvorum.v1.ExportCursor\"\x91\x01\n\x15\x45xportEntriesResponse\x12&\n\x05\x63hunk\x18\x01 \x01(\x0b\x32\x15.kvorum.v1.EntryChunkH\x00\x12#\n\x07missing\x18\x02 \x01(\x0b\x32\x10.kvorum.v1.EntryH\x00\x12#\n\x03\x65nd\x18\x03 \x01(\x0b\x32\x14.kvorum.v1.ExportEndH\x00\x42\x06\n\x04item\"n\n\tExportEnd\x12\'\n\x06\x63ursor\x18\x01 \x01(\x0b\x32\x17.kvorum.v1.ExportCursor\x12\r\n\x05slots\x18\x02 \x01(\x0c\x12\x10\n\x08revision\x18\x03 \x01(\x04\x12\x17\n\x0f\x63urrent_unix_ms\x18\x04 \x01(\x04\"~\n\x14ImportEntriesRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12\x14\n\x0crevision_min\x18\x02 \x01(\x04\x12$\n\x05\x63hunk\x18\x03 \x01(\x0b\x32\x15.kvorum.v1.EntryChunk\"I\n\x15ImportEntriesResponse\x12\x0e\n\x06stored\x18\x01 \x01(\x04\x12\x0f\n\x07present\x18\x02 \x01(\x04\x12\x0f\n\x07\x65xpired\x18\x03 \x01(\x04\"a\n\x12ImportHostsRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12\r\n\x05hosts\x18\x02 \x03(\t\x12\x10\n\x08lease_ms\x18\x03 \x01(\x04\"%\n\x13ImportHostsResponse\x12\x0e\n\x06\x61\x62sent\x18\x01 \x03(\t2\x87\x04\n\rBackupService\x12R\n\rExportCatalog\x12\x1f.kvorum.v1.ExportCatalogRequest\x1a .kvorum.v1.ExportCatalogResponse\x12T\n\rExportControl\x12\x1f.kvorum.v1.ExportControlRequest\x1a .kvorum.v1.ExportControlResponse0\x01\x12R\n\rImportControl\x12\x1f.kvorum.v1.ImportControlRequest\x1a .kvorum.v1.ImportControlResponse\x12T\n\rExportEntries\x12\x1f.kvorum.v1.ExportEntriesRequest\x1a .kvorum.v1.ExportEntriesResponse0\x01\x12T\n\rImportEntries\x12\x1f.kvorum.v1.ImportEntriesRequest\x1a .kvorum.v1.ImportEntriesResponse(\x01\x12L\n\x0bImportHosts\x12\x1d.kvorum.v1.ImportHostsRequest\x1a\x1e.kvorum.v1.ImportHostsResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x16kvorum/v1/backup.proto\x12\tkvorum.v1\x1a\x16kvorum/v1/common.proto\x1a\x1akvorum/v1/membership.proto\x1a\x19kvorum/v1/namespace.proto\"\x9d\x02\n\x07\x43\x61talog\x12\x0f\n\x07\x63luster\x18\x01 \x01(\t\x12\x11\n\tkey_check\x18\x02 \x01(\x0c\x12\x10\n\x08revision\x18\x03 \x01(\x04\x12/\n\nnamespaces\x18\x04 \x03(\x0b\x32\x1b.kvorum.v1.CatalogNamespace\x12 \n\x06quotas\x18\x05 \x03(\x0b\x32\x10.kvorum.v1.Quota\x12&\n\x07tenants\x18\x06 \x03(\x0b\x32\x15.kvorum.v1.Credential\x12\r\n\x05hosts\x18\x07 \x03(\t\x12\x1b\n\x13\x63luster_incarnation\x18\x08 \x01(\x04\x12\x16\n\x0eprotocol_level\x18\t \x01(\r\x12\x1d\n\x15restored_incarnations\x18\n \x03(\x04\"8\n\x0b\x43ontrolPage\x12)\n\x07records\x18\x01 \x03(\x0b\x32\x18.kvorum.v1.ControlRecord\"~\n\rControlRecord\x12(\n\x06policy\x18\x01 \x01(\x0b\x32\x16.kvorum.v1.SavedPolicyH\x00\x12\x11\n\x07\x62illing\x18\x02 \x01(\x0cH\x00\x12(\n\x06ledger\x18\x03 \x01(\x0b\x32\x16.kvorum.v1.SavedLedgerH\x00\x42\x06\n\x04item\"*\n\x0bSavedPolicy\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x0c\"@\n\x0bSavedLedger\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12\x11\n\tnamespace\x18\x02 \x01(\t\x12\x0e\n\x06ledger\x18\x03 \x01(\x0c\"_\n\x10\x43\x61talogNamespace\x12\x0e\n\x06number\x18\x01 \x01(\r\x12\x12\n\ngeneration\x18\x02 \x01(\r\x12\'\n\tnamespace\x18\x03 \x01(\x0b\x32\x14.kvorum.v1.Namespace\"\xc6\x01\n\x05\x45ntry\x12\x11\n\tnamespace\x18\x01 \x01(\r\x12\x0b\n\x03key\x18\x02 \x01(\x0c\x12\x10\n\x08is_named\x18\x03 \x01(\x08\x12\x0c\n\x04slot\x18\x04 \x01(\r\x12\x17\n\x0f\x65xpires_unix_ms\x18\x05 \x01(\x04\x12\x0c\n\x04part\x18\x06 \x01(\r\x12\r\n\x05parts\x18\x07 \x01(\r\x12\x13\n\x0b\x66rame_sizes\x18\x08 \x03(\r\x12\x14\n\x0c\x66rame_crc32c\x18\t \x03(\x07\x12\r\n\x05\x63odec\x18\n \x01(\r\x12\r\n\x05owner\x18\x0b \x01(\x0c\";\n\nEntryChunk\x12\x1f\n\x05\x65ntry\x18\x01 \x01(\x0b\x32\x10.kvorum.v1.Entry\x12\x0c\n\x04\x64\x61ta\x18\x02 \x01(\x0c\"Q\n\x14\x45xportCatalogRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12\r\n\x05local\x18\x02 \x01(\x08\"<\n\x15\x45xportCatalogResponse\x12#\n\x07\x63\x61talog\x18\x01 \x01(\x0b\x32\x12.kvorum.v1.Catalog\"Q\n\x14\x45xportControlRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12\r\n\x05local\x18\x02 \x01(\x08\"A\n\x15\x45xportControlResponse\x12(\n\x06record\x18\x01 \x01(\x0b\x32\x18.kvorum.v1.ControlRecord\"\xa9\x01\n\x14ImportControlRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12\x1a\n\x12source_incarnation\x18\x02 \x01(\x04\x12*\n\x06record\x18\x03 \x01(\x0b\x32\x18.kvorum.v1.ControlRecordH\x00\x12\x15\n\x0bis_complete\x18\x04 \x01(\x08H\x00\x42\x06\n\x04item\"\x17\n\x15ImportControlResponse\".\n\x0c\x45xportCursor\x12\x0f\n\x07section\x18\x01 \x01(\r\x12\r\n\x05\x61\x66ter\x18\x02 \x01(\x0c\"\xba\x01\n\x14\x45xportEntriesRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12\r\n\x05local\x18\x02 \x01(\x08\x12\r\n\x05slots\x18\x03 \x01(\x0c\x12/\n\nnamespaces\x18\x04 \x03(\x0b\x32\x1b.kvorum.v1.CatalogNamespace\x12\'\n\x06\x63ursor\x18\x05 \x01(\x0b\x32\x17.kvorum.v1.ExportCursor\"\x91\x01\n\x15\x45xportEntriesResponse\x12&\n\x05\x63hunk\x18\x01 \x01(\x0b\x32\x15.kvorum.v1.EntryChunkH\x00\x12#\n\x07missing\x18\x02 \x01(\x0b\x32\x10.kvorum.v1.EntryH\x00\x12#\n\x03\x65nd\x18\x03 \x01(\x0b\x32\x14.kvorum.v1.ExportEndH\x00\x42\x06\n\x04item\"n\n\tExportEnd\x12\'\n\x06\x63ursor\x18\x01 \x01(\x0b\x32\x17.kvorum.v1.ExportCursor\x12\r\n\x05slots\x18\x02 \x01(\x0c\x12\x10\n\x08revision\x18\x03 \x01(\x04\x12\x17\n\x0f\x63urrent_unix_ms\x18\x04 \x01(\x04\"~\n\x14ImportEntriesRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12\x14\n\x0crevision_min\x18\x02 \x01(\x04\x12$\n\x05\x63hunk\x18\x03 \x01(\x0b\x32\x15.kvorum.v1.EntryChunk\"I\n\x15ImportEntriesResponse\x12\x0e\n\x06stored\x18\x01 \x01(\x04\x12\x0f\n\x07present\x18\x02 \x01(\x04\x12\x0f\n\x07\x65xpired\x18\x03 \x01(\x04\"a\n\x12ImportHostsRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12\r\n\x05hosts\x18\x02 \x03(\t\x12\x10\n\x08lease_ms\x18\x03 \x01(\x04\"%\n\x13ImportHostsResponse\x12\x0e\n\x06\x61\x62sent\x18\x01 \x03(\t2\x87\x04\n\rBackupService\x12R\n\rExportCatalog\x12\x1f.kvorum.v1.ExportCatalogRequest\x1a .kvorum.v1.ExportCatalogResponse\x12T\n\rExportControl\x12\x1f.kvorum.v1.ExportControlRequest\x1a .kvorum.v1.ExportControlResponse0\x01\x12R\n\rImportControl\x12\x1f.kvorum.v1.ImportControlRequest\x1a .kvorum.v1.ImportControlResponse\x12T\n\rExportEntries\x12\x1f.kvorum.v1.ExportEntriesRequest\x1a .kvorum.v1.ExportEntriesResponse0\x01\x12T\n\rImportEntries\x12\x1f.kvorum.v1.ImportEntriesRequest\x1a .kvorum.v1.ImportEntriesResponse(\x01\x12L\n\x0bImportHosts\x12\x1d.kvorum.v1.ImportHostsRequest\x1a\x1e.kvorum.v1.ImportHostsResponseb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -47,37 +47,37 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_CATALOGNAMESPACE']._serialized_start=700
   _globals['_CATALOGNAMESPACE']._serialized_end=795
   _globals['_ENTRY']._serialized_start=798
-  _globals['_ENTRY']._serialized_end=981
-  _globals['_ENTRYCHUNK']._serialized_start=983
-  _globals['_ENTRYCHUNK']._serialized_end=1042
-  _globals['_EXPORTCATALOGREQUEST']._serialized_start=1044
-  _globals['_EXPORTCATALOGREQUEST']._serialized_end=1125
-  _globals['_EXPORTCATALOGRESPONSE']._serialized_start=1127
-  _globals['_EXPORTCATALOGRESPONSE']._serialized_end=1187
-  _globals['_EXPORTCONTROLREQUEST']._serialized_start=1189
-  _globals['_EXPORTCONTROLREQUEST']._serialized_end=1270
-  _globals['_EXPORTCONTROLRESPONSE']._serialized_start=1272
-  _globals['_EXPORTCONTROLRESPONSE']._serialized_end=1337
-  _globals['_IMPORTCONTROLREQUEST']._serialized_start=1340
-  _globals['_IMPORTCONTROLREQUEST']._serialized_end=1509
-  _globals['_IMPORTCONTROLRESPONSE']._serialized_start=1511
-  _globals['_IMPORTCONTROLRESPONSE']._serialized_end=1534
-  _globals['_EXPORTCURSOR']._serialized_start=1536
-  _globals['_EXPORTCURSOR']._serialized_end=1582
-  _globals['_EXPORTENTRIESREQUEST']._serialized_start=1585
-  _globals['_EXPORTENTRIESREQUEST']._serialized_end=1771
-  _globals['_EXPORTENTRIESRESPONSE']._serialized_start=1774
-  _globals['_EXPORTENTRIESRESPONSE']._serialized_end=1919
-  _globals['_EXPORTEND']._serialized_start=1921
-  _globals['_EXPORTEND']._serialized_end=2031
-  _globals['_IMPORTENTRIESREQUEST']._serialized_start=2033
-  _globals['_IMPORTENTRIESREQUEST']._serialized_end=2159
-  _globals['_IMPORTENTRIESRESPONSE']._serialized_start=2161
-  _globals['_IMPORTENTRIESRESPONSE']._serialized_end=2234
-  _globals['_IMPORTHOSTSREQUEST']._serialized_start=2236
-  _globals['_IMPORTHOSTSREQUEST']._serialized_end=2333
-  _globals['_IMPORTHOSTSRESPONSE']._serialized_start=2335
-  _globals['_IMPORTHOSTSRESPONSE']._serialized_end=2372
-  _globals['_BACKUPSERVICE']._serialized_start=2375
-  _globals['_BACKUPSERVICE']._serialized_end=2894
+  _globals['_ENTRY']._serialized_end=996
+  _globals['_ENTRYCHUNK']._serialized_start=998
+  _globals['_ENTRYCHUNK']._serialized_end=1057
+  _globals['_EXPORTCATALOGREQUEST']._serialized_start=1059
+  _globals['_EXPORTCATALOGREQUEST']._serialized_end=1140
+  _globals['_EXPORTCATALOGRESPONSE']._serialized_start=1142
+  _globals['_EXPORTCATALOGRESPONSE']._serialized_end=1202
+  _globals['_EXPORTCONTROLREQUEST']._serialized_start=1204
+  _globals['_EXPORTCONTROLREQUEST']._serialized_end=1285
+  _globals['_EXPORTCONTROLRESPONSE']._serialized_start=1287
+  _globals['_EXPORTCONTROLRESPONSE']._serialized_end=1352
+  _globals['_IMPORTCONTROLREQUEST']._serialized_start=1355
+  _globals['_IMPORTCONTROLREQUEST']._serialized_end=1524
+  _globals['_IMPORTCONTROLRESPONSE']._serialized_start=1526
+  _globals['_IMPORTCONTROLRESPONSE']._serialized_end=1549
+  _globals['_EXPORTCURSOR']._serialized_start=1551
+  _globals['_EXPORTCURSOR']._serialized_end=1597
+  _globals['_EXPORTENTRIESREQUEST']._serialized_start=1600
+  _globals['_EXPORTENTRIESREQUEST']._serialized_end=1786
+  _globals['_EXPORTENTRIESRESPONSE']._serialized_start=1789
+  _globals['_EXPORTENTRIESRESPONSE']._serialized_end=1934
+  _globals['_EXPORTEND']._serialized_start=1936
+  _globals['_EXPORTEND']._serialized_end=2046
+  _globals['_IMPORTENTRIESREQUEST']._serialized_start=2048
+  _globals['_IMPORTENTRIESREQUEST']._serialized_end=2174
+  _globals['_IMPORTENTRIESRESPONSE']._serialized_start=2176
+  _globals['_IMPORTENTRIESRESPONSE']._serialized_end=2249
+  _globals['_IMPORTHOSTSREQUEST']._serialized_start=2251
+  _globals['_IMPORTHOSTSREQUEST']._serialized_end=2348
+  _globals['_IMPORTHOSTSRESPONSE']._serialized_start=2350
+  _globals['_IMPORTHOSTSRESPONSE']._serialized_end=2387
+  _globals['_BACKUPSERVICE']._serialized_start=2390
+  _globals['_BACKUPSERVICE']._serialized_end=2909
 # @@protoc_insertion_point(module_scope)

@@ -255,6 +255,7 @@ class Entry(_message.Message):
     FRAME_SIZES_FIELD_NUMBER: _builtins.int
     FRAME_CRC32C_FIELD_NUMBER: _builtins.int
     CODEC_FIELD_NUMBER: _builtins.int
+    OWNER_FIELD_NUMBER: _builtins.int
     namespace: _builtins.int
     """Number of the namespace: the source's in an export, the target's in an import."""
     key: _builtins.bytes
@@ -271,6 +272,8 @@ class Entry(_message.Message):
     """Parts of the block; 1 for a named value."""
     codec: _builtins.int
     """Codec of the frames."""
+    owner: _builtins.bytes
+    """Whose data a block is: 16 bytes, or none."""
     @_builtins.property
     def frame_sizes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """Bytes of each frame; a named value has one."""
@@ -292,10 +295,11 @@ class Entry(_message.Message):
         frame_sizes: _abc.Iterable[_builtins.int] | None = ...,
         frame_crc32c: _abc.Iterable[_builtins.int] | None = ...,
         codec: _builtins.int = ...,
+        owner: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["codec", b"codec", "expires_unix_ms", b"expires_unix_ms", "frame_crc32c", b"frame_crc32c", "frame_sizes", b"frame_sizes", "is_named", b"is_named", "key", b"key", "namespace", b"namespace", "part", b"part", "parts", b"parts", "slot", b"slot"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["codec", b"codec", "expires_unix_ms", b"expires_unix_ms", "frame_crc32c", b"frame_crc32c", "frame_sizes", b"frame_sizes", "is_named", b"is_named", "key", b"key", "namespace", b"namespace", "owner", b"owner", "part", b"part", "parts", b"parts", "slot", b"slot"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

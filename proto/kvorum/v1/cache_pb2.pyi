@@ -655,6 +655,8 @@ class PutOpen(_message.Message):
     writer: _builtins.str
     """Identifies the ranks whose parts form one group: equal for all ranks of an engine and different
     between engines; 1 to 128 characters. For strong-tier blocks of one part it may be a write ID.
+    A suffix of `+owner-` and 32 hex digits gives the blocks an owner, by which `Erase` finds them.
+    Send that only with `Namespace.keeps_owners`.
     """
     @_builtins.property
     def context(self) -> _common_pb2.RequestContext:
@@ -1024,6 +1026,110 @@ class TouchResponse(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___TouchResponse: _TypeAlias = TouchResponse  # noqa: Y015
+
+@_typing.final
+class EraseRequest(_message.Message):
+    """Erases the blocks of an owner."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CONTEXT_FIELD_NUMBER: _builtins.int
+    TAG_FIELD_NUMBER: _builtins.int
+    ON_HOSTS_FIELD_NUMBER: _builtins.int
+    NAMESPACE_FIELD_NUMBER: _builtins.int
+    tag: _builtins.int
+    """The tag of a cache salt, a user or a conversation; not 0."""
+    on_hosts: _builtins.bool
+    """Whether to erase on the host nodes instead of this member. That needs a quorum."""
+    namespace: _builtins.str
+    """The only namespace to erase in; empty for all."""
+    @_builtins.property
+    def context(self) -> _common_pb2.RequestContext:
+        """Caller metadata."""
+
+    def __init__(
+        self,
+        *,
+        context: _common_pb2.RequestContext | None = ...,
+        tag: _builtins.int = ...,
+        on_hosts: _builtins.bool = ...,
+        namespace: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["context", b"context"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["context", b"context", "namespace", b"namespace", "on_hosts", b"on_hosts", "tag", b"tag"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___EraseRequest: _TypeAlias = EraseRequest  # noqa: Y015
+
+@_typing.final
+class ErasedBlocks(_message.Message):
+    """What an erasure has found in one namespace."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAMESPACE_FIELD_NUMBER: _builtins.int
+    COUNT_FIELD_NUMBER: _builtins.int
+    PINNED_FIELD_NUMBER: _builtins.int
+    namespace: _builtins.str
+    """Name within the tenant."""
+    count: _builtins.int
+    """The blocks that it has removed. With `on_hosts`, each host's copy counts."""
+    @_builtins.property
+    def pinned(self) -> _containers.RepeatedCompositeFieldContainer[_common_pb2.BlockRef]:
+        """The blocks that stay because they are pinned; at most 32,768 in a response."""
+
+    def __init__(
+        self,
+        *,
+        namespace: _builtins.str = ...,
+        count: _builtins.int = ...,
+        pinned: _abc.Iterable[_common_pb2.BlockRef] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["count", b"count", "namespace", b"namespace", "pinned", b"pinned"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ErasedBlocks: _TypeAlias = ErasedBlocks  # noqa: Y015
+
+@_typing.final
+class EraseResponse(_message.Message):
+    """The blocks are removed, and do not return after a crash."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ANSWERER_FIELD_NUMBER: _builtins.int
+    NAMESPACES_FIELD_NUMBER: _builtins.int
+    UNCONFIRMED_HOSTS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def answerer(self) -> _common_pb2.Answerer:
+        """The responding node."""
+
+    @_builtins.property
+    def namespaces(self) -> _containers.RepeatedCompositeFieldContainer[Global___ErasedBlocks]:
+        """The namespaces in which it has found any."""
+
+    @_builtins.property
+    def unconfirmed_hosts(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """With `on_hosts`, the hosts that have not applied it yet. Each does before it serves again."""
+
+    def __init__(
+        self,
+        *,
+        answerer: _common_pb2.Answerer | None = ...,
+        namespaces: _abc.Iterable[Global___ErasedBlocks] | None = ...,
+        unconfirmed_hosts: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["answerer", b"answerer"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["answerer", b"answerer", "namespaces", b"namespaces", "unconfirmed_hosts", b"unconfirmed_hosts"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___EraseResponse: _TypeAlias = EraseResponse  # noqa: Y015
 
 @_typing.final
 class PinRequest(_message.Message):

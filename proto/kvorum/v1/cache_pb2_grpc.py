@@ -56,6 +56,11 @@ class CacheServiceStub(object):
                 request_serializer=kvorum_dot_v1_dot_cache__pb2.DeleteRequest.SerializeToString,
                 response_deserializer=kvorum_dot_v1_dot_cache__pb2.DeleteResponse.FromString,
                 _registered_method=True)
+        self.Erase = channel.unary_unary(
+                '/kvorum.v1.CacheService/Erase',
+                request_serializer=kvorum_dot_v1_dot_cache__pb2.EraseRequest.SerializeToString,
+                response_deserializer=kvorum_dot_v1_dot_cache__pb2.EraseResponse.FromString,
+                _registered_method=True)
         self.Touch = channel.unary_unary(
                 '/kvorum.v1.CacheService/Touch',
                 request_serializer=kvorum_dot_v1_dot_cache__pb2.TouchRequest.SerializeToString,
@@ -113,6 +118,14 @@ class CacheServiceServicer(object):
 
     def Delete(self, request, context):
         """Deletes blocks and their descendants in the same segment.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def Erase(self, request, context):
+        """Removes the blocks of a cache salt, a user or a conversation in all of the tenant's namespaces,
+        except pinned ones. Send it to every member, and then with `on_hosts` to one of shard 0.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -177,6 +190,11 @@ def add_CacheServiceServicer_to_server(servicer, server):
                     servicer.Delete,
                     request_deserializer=kvorum_dot_v1_dot_cache__pb2.DeleteRequest.FromString,
                     response_serializer=kvorum_dot_v1_dot_cache__pb2.DeleteResponse.SerializeToString,
+            ),
+            'Erase': grpc.unary_unary_rpc_method_handler(
+                    servicer.Erase,
+                    request_deserializer=kvorum_dot_v1_dot_cache__pb2.EraseRequest.FromString,
+                    response_serializer=kvorum_dot_v1_dot_cache__pb2.EraseResponse.SerializeToString,
             ),
             'Touch': grpc.unary_unary_rpc_method_handler(
                     servicer.Touch,
@@ -314,6 +332,33 @@ class CacheService(object):
             '/kvorum.v1.CacheService/Delete',
             kvorum_dot_v1_dot_cache__pb2.DeleteRequest.SerializeToString,
             kvorum_dot_v1_dot_cache__pb2.DeleteResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Erase(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/kvorum.v1.CacheService/Erase',
+            kvorum_dot_v1_dot_cache__pb2.EraseRequest.SerializeToString,
+            kvorum_dot_v1_dot_cache__pb2.EraseResponse.FromString,
             options,
             channel_credentials,
             insecure,

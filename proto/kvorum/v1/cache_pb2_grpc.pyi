@@ -47,6 +47,10 @@ class CacheServiceStub:
     """
     Delete: _grpc.UnaryUnaryMultiCallable[_cache_pb2.DeleteRequest, _cache_pb2.DeleteResponse]
     """Deletes blocks and their descendants in the same segment."""
+    Erase: _grpc.UnaryUnaryMultiCallable[_cache_pb2.EraseRequest, _cache_pb2.EraseResponse]
+    """Removes the blocks of a cache salt, a user or a conversation in all of the tenant's namespaces,
+    except pinned ones. Send it to every member, and then with `on_hosts` to one of shard 0.
+    """
     Touch: _grpc.UnaryUnaryMultiCallable[_cache_pb2.TouchRequest, _cache_pb2.TouchResponse]
     """Marks blocks as used and renews their lease."""
     Pin: _grpc.UnaryUnaryMultiCallable[_cache_pb2.PinRequest, _cache_pb2.PinResponse]
@@ -81,6 +85,10 @@ class CacheServiceAsyncStub(CacheServiceStub):
     """
     Delete: _aio.UnaryUnaryMultiCallable[_cache_pb2.DeleteRequest, _cache_pb2.DeleteResponse]  # type: ignore[assignment]
     """Deletes blocks and their descendants in the same segment."""
+    Erase: _aio.UnaryUnaryMultiCallable[_cache_pb2.EraseRequest, _cache_pb2.EraseResponse]  # type: ignore[assignment]
+    """Removes the blocks of a cache salt, a user or a conversation in all of the tenant's namespaces,
+    except pinned ones. Send it to every member, and then with `on_hosts` to one of shard 0.
+    """
     Touch: _aio.UnaryUnaryMultiCallable[_cache_pb2.TouchRequest, _cache_pb2.TouchResponse]  # type: ignore[assignment]
     """Marks blocks as used and renews their lease."""
     Pin: _aio.UnaryUnaryMultiCallable[_cache_pb2.PinRequest, _cache_pb2.PinResponse]  # type: ignore[assignment]
@@ -136,6 +144,16 @@ class CacheServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_cache_pb2.DeleteResponse, _abc.Awaitable[_cache_pb2.DeleteResponse]]:
         """Deletes blocks and their descendants in the same segment."""
+
+    @_abc_1.abstractmethod
+    def Erase(
+        self,
+        request: _cache_pb2.EraseRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_cache_pb2.EraseResponse, _abc.Awaitable[_cache_pb2.EraseResponse]]:
+        """Removes the blocks of a cache salt, a user or a conversation in all of the tenant's namespaces,
+        except pinned ones. Send it to every member, and then with `on_hosts` to one of shard 0.
+        """
 
     @_abc_1.abstractmethod
     def Touch(

@@ -88,12 +88,15 @@ class GetTopologyResponse(_message.Message):
     MEMBERS_FIELD_NUMBER: _builtins.int
     SLOTS_FIELD_NUMBER: _builtins.int
     OFFLOAD_FIELD_NUMBER: _builtins.int
+    KEEPS_OWNERS_FIELD_NUMBER: _builtins.int
     cluster: _builtins.str
     """Name of the cluster."""
     epoch: _builtins.int
     """Version of the members and slots, within one `answerer.cluster_incarnation`."""
     map_digest: _builtins.bytes
     """Identity of the cluster: the SHA3-256 of the file that bootstrapped it, 32 bytes."""
+    keeps_owners: _builtins.bool
+    """From a host node: whether it keeps the owners of blocks; see `PutOpen.writer`."""
     @_builtins.property
     def answerer(self) -> _common_pb2.Answerer:
         """The responding node."""
@@ -120,10 +123,11 @@ class GetTopologyResponse(_message.Message):
         members: _abc.Iterable[Global___Member] | None = ...,
         slots: _abc.Iterable[Global___SlotRun] | None = ...,
         offload: Global___Offload | None = ...,
+        keeps_owners: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["answerer", b"answerer", "offload", b"offload"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["answerer", b"answerer", "cluster", b"cluster", "epoch", b"epoch", "map_digest", b"map_digest", "members", b"members", "offload", b"offload", "slots", b"slots"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["answerer", b"answerer", "cluster", b"cluster", "epoch", b"epoch", "keeps_owners", b"keeps_owners", "map_digest", b"map_digest", "members", b"members", "offload", b"offload", "slots", b"slots"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -40,6 +40,7 @@ class ColdEnvelope(_message.Message):
     HEADER_CRC32C_FIELD_NUMBER: _builtins.int
     PAYLOAD_FIELD_NUMBER: _builtins.int
     CREATED_FIELD_NUMBER: _builtins.int
+    OWNER_FIELD_NUMBER: _builtins.int
     version: _builtins.int
     """Version of this message; 1."""
     tenant: _builtins.str
@@ -70,6 +71,8 @@ class ColdEnvelope(_message.Message):
     """The bytes of all parts, one after the other."""
     created: _builtins.int
     """The namespace's creation number; 0 if unknown."""
+    owner: _builtins.bytes
+    """Whose data the block is: 16 bytes, or none."""
     @_builtins.property
     def parts(self) -> _containers.RepeatedCompositeFieldContainer[Global___ColdPart]:
         """Its parts, in order."""
@@ -93,10 +96,11 @@ class ColdEnvelope(_message.Message):
         header_crc32c: _builtins.int = ...,
         payload: _builtins.bytes = ...,
         created: _builtins.int = ...,
+        owner: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["clock", b"clock", "created", b"created", "fingerprint_digest", b"fingerprint_digest", "group", b"group", "header_crc32c", b"header_crc32c", "index", b"index", "key", b"key", "namespace", b"namespace", "overwrite", b"overwrite", "parent", b"parent", "parts", b"parts", "payload", b"payload", "slot", b"slot", "stored_unix_ms", b"stored_unix_ms", "tenant", b"tenant", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["clock", b"clock", "created", b"created", "fingerprint_digest", b"fingerprint_digest", "group", b"group", "header_crc32c", b"header_crc32c", "index", b"index", "key", b"key", "namespace", b"namespace", "overwrite", b"overwrite", "owner", b"owner", "parent", b"parent", "parts", b"parts", "payload", b"payload", "slot", b"slot", "stored_unix_ms", b"stored_unix_ms", "tenant", b"tenant", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -244,8 +244,11 @@ class FillRequest(_message.Message):
     BLOCKS_FIELD_NUMBER: _builtins.int
     PULLS_FIELD_NUMBER: _builtins.int
     GROUPS_FIELD_NUMBER: _builtins.int
+    KEEPS_OWNERS_FIELD_NUMBER: _builtins.int
     pulls: _builtins.bool
     """Whether the edge can read large blocks with a bulk PULL; see `ReplicateEntry.pulled`."""
+    keeps_owners: _builtins.bool
+    """Whether the caller keeps `ReplicateEntry.owner`. If not, it gets no block that has one."""
     @_builtins.property
     def context(self) -> _common_pb2.RequestContext:
         """Protocol and map of the caller."""
@@ -265,10 +268,11 @@ class FillRequest(_message.Message):
         blocks: Global___EdgeBlocks | None = ...,
         pulls: _builtins.bool = ...,
         groups: _abc.Iterable[_builtins.int] | None = ...,
+        keeps_owners: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["blocks", b"blocks", "context", b"context"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["blocks", b"blocks", "context", b"context", "groups", b"groups", "pulls", b"pulls"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["blocks", b"blocks", "context", b"context", "groups", b"groups", "keeps_owners", b"keeps_owners", "pulls", b"pulls"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -49,6 +49,8 @@ class _HostActionEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_HostAction
     """Removes all blocks of the namespace from hosts. `clock` is the latest of the overwrites that it
     stands for, or 0.
     """
+    HOST_ACTION_ERASE: _HostAction.ValueType  # 6
+    """Removes the blocks of an owner, except pinned ones. Its one key is the tag, little-endian."""
 
 class HostAction(_HostAction, metaclass=_HostActionEnumTypeWrapper):
     """What a change does."""
@@ -69,6 +71,8 @@ HOST_ACTION_DISCARD: HostAction.ValueType  # 5
 """Removes all blocks of the namespace from hosts. `clock` is the latest of the overwrites that it
 stands for, or 0.
 """
+HOST_ACTION_ERASE: HostAction.ValueType  # 6
+"""Removes the blocks of an owner, except pinned ones. Its one key is the tag, little-endian."""
 Global___HostAction: _TypeAlias = HostAction  # noqa: Y015
 
 class _LocatePurpose:
@@ -172,6 +176,26 @@ class HostReport(_message.Message):
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
+    @_typing.final
+    class ErasedBlocksEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.int
+        value: _builtins.int
+        def __init__(
+            self,
+            *,
+            key: _builtins.int = ...,
+            value: _builtins.int = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     HOST_FIELD_NUMBER: _builtins.int
     BOOT_ID_FIELD_NUMBER: _builtins.int
     UNIX_PATH_FIELD_NUMBER: _builtins.int
@@ -183,6 +207,8 @@ class HostReport(_message.Message):
     LOAD_FIELD_NUMBER: _builtins.int
     DRAIN_FIELD_NUMBER: _builtins.int
     NAMESPACES_FIELD_NUMBER: _builtins.int
+    KEEPS_OWNERS_FIELD_NUMBER: _builtins.int
+    ERASED_BLOCKS_FIELD_NUMBER: _builtins.int
     boot_id: _builtins.str
     """Boot id of its machine."""
     unix_path: _builtins.str
@@ -195,6 +221,8 @@ class HostReport(_message.Message):
     """URL of its probes and metrics."""
     has_drives: _builtins.bool
     """Whether its blocks survive a restart."""
+    keeps_owners: _builtins.bool
+    """Whether its blocks have owners. If not, it gets no HOST_ACTION_ERASE."""
     @_builtins.property
     def host(self) -> Global___Host:
         """The host."""
@@ -215,6 +243,10 @@ class HostReport(_message.Message):
     def namespaces(self) -> _containers.MessageMap[_builtins.str, _cluster_pb2.HostUsage]:
         """The namespaces that it has used, by "tenant/name": the largest, up to 8 KiB. Never in a response."""
 
+    @_builtins.property
+    def erased_blocks(self) -> _containers.ScalarMap[_builtins.int, _builtins.int]:
+        """The blocks that its latest erasures have removed, by their `clock`. Never in a response."""
+
     def __init__(
         self,
         *,
@@ -229,10 +261,12 @@ class HostReport(_message.Message):
         load: _load_pb2.GetLoadResponse | None = ...,
         drain: Global___DrainProgress | None = ...,
         namespaces: _abc.Mapping[_builtins.str, _cluster_pb2.HostUsage] | None = ...,
+        keeps_owners: _builtins.bool = ...,
+        erased_blocks: _abc.Mapping[_builtins.int, _builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["drain", b"drain", "host", b"host", "load", b"load"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["boot_id", b"boot_id", "counters", b"counters", "drain", b"drain", "has_drives", b"has_drives", "host", b"host", "http_url", b"http_url", "load", b"load", "namespaces", b"namespaces", "problem", b"problem", "unix_path", b"unix_path", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["boot_id", b"boot_id", "counters", b"counters", "drain", b"drain", "erased_blocks", b"erased_blocks", "has_drives", b"has_drives", "host", b"host", "http_url", b"http_url", "keeps_owners", b"keeps_owners", "load", b"load", "namespaces", b"namespaces", "problem", b"problem", "unix_path", b"unix_path", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -265,6 +265,7 @@ class Namespace(_message.Message):
     FINGERPRINT_DIGEST_FIELD_NUMBER: _builtins.int
     ZONE_ONLY_FIELD_NUMBER: _builtins.int
     CLUSTER_HAS_HOSTS_FIELD_NUMBER: _builtins.int
+    KEEPS_OWNERS_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """Name within the tenant: 1 to 128 of `a-z 0-9 . _ -`."""
     revision: _builtins.int
@@ -283,6 +284,8 @@ class Namespace(_message.Message):
     """Whether a client should use only the nodes of its own zone. Set by the server."""
     cluster_has_hosts: _builtins.bool
     """Whether the cluster has host nodes or is set up for them. Set by the server."""
+    keeps_owners: _builtins.bool
+    """Whether all members keep the owners of blocks; see `PutOpen.writer`. Set by the server."""
     @_builtins.property
     def fingerprint(self) -> Global___Fingerprint:
         """The model that produces its blocks."""
@@ -304,10 +307,11 @@ class Namespace(_message.Message):
         fingerprint_digest: _builtins.bytes = ...,
         zone_only: _builtins.bool = ...,
         cluster_has_hosts: _builtins.bool = ...,
+        keeps_owners: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["fingerprint", b"fingerprint", "policy", b"policy"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_has_hosts", b"cluster_has_hosts", "created", b"created", "fingerprint", b"fingerprint", "fingerprint_digest", b"fingerprint_digest", "key_salt", b"key_salt", "name", b"name", "policy", b"policy", "revision", b"revision", "tenant", b"tenant", "zone_only", b"zone_only"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_has_hosts", b"cluster_has_hosts", "created", b"created", "fingerprint", b"fingerprint", "fingerprint_digest", b"fingerprint_digest", "keeps_owners", b"keeps_owners", "key_salt", b"key_salt", "name", b"name", "policy", b"policy", "revision", b"revision", "tenant", b"tenant", "zone_only", b"zone_only"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -533,6 +533,7 @@ class ReplicateEntry(_message.Message):
     PULLED_FIELD_NUMBER: _builtins.int
     INVALIDATION_FIELD_NUMBER: _builtins.int
     LAG_MS_FIELD_NUMBER: _builtins.int
+    OWNER_FIELD_NUMBER: _builtins.int
     sequence: _builtins.int
     """Increasing sequence number, from 1; gaps are obsolete entries."""
     tenant: _builtins.str
@@ -571,6 +572,8 @@ class ReplicateEntry(_message.Message):
     """The sender has applied all deletes of the block up to this many milliseconds ago; unset if that
     is unknown.
     """
+    owner: _builtins.bytes
+    """Whose data the block is: 16 bytes, or none."""
     @_builtins.property
     def block(self) -> _common_pb2.BlockRef:
         """The block."""
@@ -599,10 +602,11 @@ class ReplicateEntry(_message.Message):
         pulled: _builtins.bool = ...,
         invalidation: _builtins.bool = ...,
         lag_ms: _builtins.int | None = ...,
+        owner: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_lag_ms", b"_lag_ms", "block", b"block", "lag_ms", b"lag_ms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_lag_ms", b"_lag_ms", "age_ms", b"age_ms", "block", b"block", "clock", b"clock", "created", b"created", "fingerprint_digest", b"fingerprint_digest", "group", b"group", "index", b"index", "invalidation", b"invalidation", "lag_ms", b"lag_ms", "namespace", b"namespace", "overwrite", b"overwrite", "parent", b"parent", "parts", b"parts", "pulled", b"pulled", "sequence", b"sequence", "tenant", b"tenant", "tombstone", b"tombstone"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_lag_ms", b"_lag_ms", "age_ms", b"age_ms", "block", b"block", "clock", b"clock", "created", b"created", "fingerprint_digest", b"fingerprint_digest", "group", b"group", "index", b"index", "invalidation", b"invalidation", "lag_ms", b"lag_ms", "namespace", b"namespace", "overwrite", b"overwrite", "owner", b"owner", "parent", b"parent", "parts", b"parts", "pulled", b"pulled", "sequence", b"sequence", "tenant", b"tenant", "tombstone", b"tombstone"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__lag_ms: _TypeAlias = _typing.Literal["lag_ms"]  # noqa: Y015
     _WhichOneofArgType__lag_ms: _TypeAlias = _typing.Literal["_lag_ms", b"_lag_ms"]  # noqa: Y015

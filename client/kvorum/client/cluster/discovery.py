@@ -370,6 +370,8 @@ class Bootstrap:
             cluster_incarnation=incarnation,
             has_size_limit=bool(namespace.policy.ttl_ms or namespace.policy.quota_bytes),
             home=home,
+            members_keep_owners=namespace.keeps_owners,
+            owner_hosts=self.homes.owner_hosts,
             idles_on_hosts=namespace.policy.on_hosts and namespace.policy.idle_ttl_ms > 0,
         )
 

@@ -41,12 +41,14 @@ class HomeFinder:
 
     Attributes:
         is_waiting: whether the client lacks a node that it expects, and should soon look again.
+        owner_hosts: those that keep the owners of blocks, as their last probes have shown.
     """
 
     def __init__(
         self, rpc: RpcClient, name: str, zone: str | None, namespace: str, *, loopback_only: bool
     ) -> None:
         self.is_waiting = False
+        self.owner_hosts: set[str] = set()
         self._rpc = rpc
         self._name = name
         self._zone = zone or ""
@@ -90,6 +92,7 @@ class HomeFinder:
             self._own = home
         self.is_waiting = home is None or (self._expects_own and home != self._own)
         self._sockets = own
+        self.owner_hosts.intersection_update(x.name for x in (home, current, self._own) if x)
         self._log(home, own)
         return home
 
@@ -139,6 +142,10 @@ class HomeFinder:
         else:
             if response.answerer.node != host.name:
                 return False
+            if response.keeps_owners:
+                self.owner_hosts.add(host.name)
+            else:
+                self.owner_hosts.discard(host.name)
         return not await self._lacks_lease(host, map_digest)
 
     async def _lacks_lease(self, host: Member, map_digest: bytes) -> bool:

@@ -65,11 +65,13 @@ from kvorum.core.errors import (
     DrainingError,
     KvorumError,
     NamespaceNotFoundError,
+    ProtocolVersionError,
     UnavailableError,
 )
 from kvorum.core.extras import KeyExtras
 from kvorum.core.keys import Chain, KnownKeys, OpaqueKeys
 from kvorum.core.lookups.miss_reason import MissReason
+from kvorum.core.owners import split_writer
 
 _LOG: Final = logging.getLogger(__name__)
 _ERROR: Final = attrgetter("error")
@@ -441,6 +443,11 @@ class AsyncDriver:
 
     def put_context(self, meta: ClusterMetadata, call: StoreCall) -> PutContext:
         """Return the parameters shared by all requests of a store."""
+        if not meta.keeps_owners and split_writer(call.writer)[1]:
+            raise ProtocolVersionError(
+                "KV with a user or a cache salt is not stored, because a node could not erase it",
+                hint="upgrade all members and the host node",
+            )
         self.recording.begin_store(meta, call)
         if call.overwrite and meta.mirrors:
             self.planner.record_change(meta, meta.chain(call.tokens, call.extras), time.monotonic())

@@ -19,6 +19,7 @@ from kvorum.client.transport.write_ids import WriteAttempt
 from kvorum.client.types.metadata import ClusterMetadata
 from kvorum.core.checksum import FrameSums, packed_checksums
 from kvorum.core.keys import Chain, slot_of
+from kvorum.core.owners import split_writer
 from kvorum.core.structures.columns import records, split
 from kvorum.core.structures.runs import split_rows
 from kvorum.native import accelerated
@@ -48,6 +49,8 @@ class PutContext(NamedTuple):
     def _writer(self, indices: Sequence[int]) -> str:
         """Return a request's write ID if it can have one, else the name of the writer."""
         if self.attempt is None or not self.meta.strong or self.meta.fingerprint.parts > 1:
+            return self.writer
+        if split_writer(self.writer)[1]:  # a write ID would take the owner's place
             return self.writer
         return self.attempt.next_id(indices) or self.writer
 

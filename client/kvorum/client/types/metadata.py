@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import threading
 from collections import Counter, deque
-from collections.abc import Mapping, Sequence
+from collections.abc import Container, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, Final, TypeAlias, TypeVar
 
@@ -130,6 +130,8 @@ class ClusterMetadata:
         cluster_incarnation: greater in a rebuilt cluster, whose epochs start again.
         home: the host node that takes all lookups, fetches and stores; None to use the members.
         idles_on_hosts: whether the namespace is on host nodes and has an idle TTL.
+        members_keep_owners: whether all members keep the owners of blocks.
+        owner_hosts: the names of the host nodes that are known to do so.
         hot: slots read so often that every zone caches their blocks.
         mirrors: the other shards that serve some of those.
         edges: the edge nodes by name; none on the strong tier.
@@ -157,6 +159,8 @@ class ClusterMetadata:
     home: Member | None = None
     idles_on_hosts: bool = False
     has_size_limit: bool = False
+    members_keep_owners: bool = False
+    owner_hosts: Container[str] = field(default=(), compare=False)
     hot: frozenset[int] = field(default=frozenset(), compare=False)
     mirrors: MirrorPlan = field(default_factory=dict, compare=False)
     edges: Mapping[str, Member] = field(default_factory=dict, compare=False)
@@ -187,6 +191,13 @@ class ClusterMetadata:
         object.__setattr__(self, "parts", fingerprint.parts)
         zones = len(self.map.zones)
         object.__setattr__(self, "_order_period", zones * math.factorial(zones))
+
+    @property
+    def keeps_owners(self) -> bool:
+        """Whether a block that is stored with an owner can be erased by it."""
+        return self.members_keep_owners and (
+            self.home is None or self.home.name in self.owner_hosts
+        )
 
     @property
     def nodes(self) -> tuple[Member, ...]:

@@ -12,6 +12,8 @@ from __future__ import annotations
 import re
 from typing import TYPE_CHECKING, Final, NamedTuple, TypeAlias
 
+from kvorum.core.owners import split_writer
+
 if TYPE_CHECKING:  # the control process does not load NumPy
     import numpy as np
     import numpy.typing as npt
@@ -41,7 +43,7 @@ class Stamp(NamedTuple):
 
 def stamp_bits(writer: str) -> int:
     """Return the bits of a group above `HASH_MASK`; 0 if the writer name is no stamp."""
-    if (match := _WRITER.fullmatch(writer)) is None:
+    if (match := _WRITER.fullmatch(split_writer(writer)[0])) is None:
         return 0
     return _MARKER << 56 | int(match[1], 16) << 40 | int(match[2], 16) << 16
 

@@ -110,7 +110,9 @@ class BaseStatus(abc.ABC):
         self._node.authorizer.check_context(request.context)
         if reasons := self.not_serving():
             raise UnavailableError(reasons[0], field="node")
-        return cluster_pb2.GetTopologyResponse(answerer=self._node.lifecycle.answerer())
+        return cluster_pb2.GetTopologyResponse(
+            answerer=self._node.lifecycle.answerer(), keeps_owners=True
+        )
 
     async def GetHealth(
         self, request: node_health_pb2.GetHealthRequest, context: Context

@@ -21,6 +21,7 @@ from kvorum.consensus.machines.control.commands import (
     with_host_lease,
 )
 from kvorum.consensus.machines.encoding import Reader
+from kvorum.core import owners
 from kvorum.core.config.codec_policy import codec_policy_of
 from kvorum.core.errors import (
     InvalidArgumentError,
@@ -358,6 +359,7 @@ class NamespaceService(namespace_pb2_grpc.NamespaceServiceServicer):
         reads_across = record.policy.prefer_latency or self._node.prices.current.is_fetch_cheaper
         message.zone_only = record.policy.local and not reads_across
         message.cluster_has_hosts = self._node.control.hosts.expects_hosts
+        message.keeps_owners = self._node.map_store.protocol_level >= owners.PROTOCOL_LEVEL
         return message
 
 
