@@ -1072,10 +1072,13 @@ class ErasedBlocks(_message.Message):
     NAMESPACE_FIELD_NUMBER: _builtins.int
     COUNT_FIELD_NUMBER: _builtins.int
     PINNED_FIELD_NUMBER: _builtins.int
+    COPIES_FIELD_NUMBER: _builtins.int
     namespace: _builtins.str
     """Name within the tenant."""
     count: _builtins.int
     """The blocks that it has removed. With `on_hosts`, each host's copy counts."""
+    copies: _builtins.int
+    """How many members keep each block of the namespace, and so have it in their `count`."""
     @_builtins.property
     def pinned(self) -> _containers.RepeatedCompositeFieldContainer[_common_pb2.BlockRef]:
         """The blocks that stay because they are pinned; at most 32,768 in a response."""
@@ -1086,10 +1089,11 @@ class ErasedBlocks(_message.Message):
         namespace: _builtins.str = ...,
         count: _builtins.int = ...,
         pinned: _abc.Iterable[_common_pb2.BlockRef] | None = ...,
+        copies: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["count", b"count", "namespace", b"namespace", "pinned", b"pinned"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["copies", b"copies", "count", b"count", "namespace", b"namespace", "pinned", b"pinned"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

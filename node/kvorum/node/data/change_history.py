@@ -1,4 +1,4 @@
-"""Records deletes and overwrites in `state_dir`, and applies those that a node has missed.
+"""Records deletes, overwrites and erasures in `state_dir`, and applies those that were missed.
 
 At a start, the control process sends `BeginCatchUp`, the peers' changes since their cursors, and
 then `BeginRestore`. Cursors are saved only once the drives reflect the changes before them, so an
@@ -12,6 +12,7 @@ import asyncio
 import contextlib
 import logging
 from collections.abc import Iterable, Sequence
+from dataclasses import replace
 from functools import partial
 from itertools import compress
 from pathlib import Path
@@ -25,9 +26,11 @@ from kvorum.core.fingerprint import KEYED_ADAPTER
 from kvorum.core.structures.fair_record import FairShares
 from kvorum.node.data.invalidations import InvalidationLog
 from kvorum.node.data.last_use import LastUseFile
+from kvorum.node.data.pin_log import PinLog
 from kvorum.node.data.restore_filter import ANY_CLOCK, RestoreFilter
 from kvorum.node.data.tombstone_log import (
     ALL_NAMESPACES,
+    ERASURE_SLOT,
     IDLE_TTL_SLOT,
     NO_KEY,
     TTL_SLOT,
@@ -38,7 +41,7 @@ from kvorum.node.data.tombstone_log import (
 )
 from kvorum.node.engine.clock import COUNTER_BITS
 from kvorum.node.engine.events.base import NamespaceId, NamespaceRecord, Policy
-from kvorum.node.engine.events.blocks import ApplyTombstone
+from kvorum.node.engine.events.blocks import ApplyTombstone, EraseBlocks, ErasedPage
 from kvorum.node.engine.events.cluster import (
     Block,
     DropOlder,
@@ -54,6 +57,7 @@ from kvorum.node.ipc.change_messages import (
     BeginRestore,
     ChangeKind,
     ChangePage,
+    EraseOwner,
     ReadChanges,
     SetCursor,
     SetIsolated,
@@ -64,6 +68,7 @@ from kvorum.node.runtime.driver import Driver
 from kvorum.node.runtime.process import wait_for_event
 from kvorum.node.runtime.storage.state_ballast import state_ballast
 from kvorum.node.tiers.tiers import Tiers
+from kvorum.placement.hosts.changes import key_of_tag, tag_of_key
 from kvorum.placement.tenancy import EVENTUAL
 from kvorum.system import periodic
 from kvorum.system.files import read_checksummed, write_checksummed
@@ -84,6 +89,8 @@ _SYNC_S: Final = 0.25
 _CHECKPOINT_S: Final = 5.0
 _CHECKPOINT_PAUSE_S: Final = 0.05
 _LAST_USE_MS: Final = 60_000
+_PINNED_MAX: Final = 65_536
+"""Pinned blocks that the reply to an erasure names."""
 
 
 class Progress(Protocol):
@@ -119,7 +126,7 @@ class ChangeHistory:
     Overwrites are logged only if this node has a disk, or another node has requested them.
     """
 
-    def __init__(
+    def __init__(  # noqa: PLR0913, PLR0917  # the parts of the data process
         self,
         driver: Driver,
         directory: Path,
@@ -127,7 +134,9 @@ class ChangeHistory:
         invalidations: InvalidationLog,
         tiers: Tiers | None,
         progress: Progress,
+        pin_log: PinLog | None = None,
     ) -> None:
+        self._pin_log = pin_log
         self._progress = progress
         self._driver = driver
         self._invalidations = invalidations
@@ -162,6 +171,7 @@ class ChangeHistory:
             BeginCatchUp: lambda _: self.begin_catch_up(),
             ReadChanges: self._read,
             ApplyChanges: self._apply,
+            EraseOwner: self._erase_owner,
             DiscardMissed: self._discard_missed,
             SetCursor: lambda request: self._cursors.update({request.peer: request.time_ms}),
             SetIsolated: self._set_isolated,
@@ -212,6 +222,43 @@ class ChangeHistory:
         if self._filter is not None:
             for change in changes:
                 self._filter.add(kind, namespace_digest(record), change)
+
+    async def _erase_owner(self, request: EraseOwner) -> ErasedPage:
+        name, tag = request.namespace, request.tag
+        clock = request.clock or self._driver.engine.timestamp()
+        self.record(ChangeKind.OVERWRITE, name, (key_of_tag(tag),), ERASURE_SLOT, clock)
+        erased = await self.erase(name, tag, clock)
+        if self._tiers is not None and not request.clock:
+            await self._tiers.erase_remote(name, tag)
+            if not await self._tiers.sync():
+                raise UnavailableError("a drive has not recorded the erasure yet", field="cold_dir")
+            await self._overwrites.sync()  # for the blocks that are not restored yet
+        return erased
+
+    async def erase(self, name: NamespaceId, tag: int, clock: int) -> ErasedPage:
+        """Remove a tag's blocks up to a timestamp from the index, in steps; return the totals.
+
+        A host passes `ANY_CLOCK`. Its position in the log keeps it from copying them again.
+        """
+        record = self._driver.engine.namespace(name)
+        if record is None:
+            return ErasedPage(0, [], None)
+        event = EraseBlocks(name, tag, clock, 0, clock != ANY_CLOCK, self._unrestored_pins(record))
+        blocks, pinned = 0, list[tuple[bytes, int]]()
+        while True:
+            page = self._driver.apply(event)
+            blocks += page.blocks
+            pinned += page.pinned[: max(_PINNED_MAX - len(pinned), 0)]
+            if page.following is None:
+                break
+            event = replace(event, start=page.following)
+            await asyncio.sleep(0)
+        if self._driver.engine.has_owners(name):  # mirrors may have what this node has evicted
+            self._invalidations.discard(name)
+        return ErasedPage(blocks, pinned, None)
+
+    def _unrestored_pins(self, record: NamespaceRecord) -> frozenset[bytes]:
+        return frozenset() if self._pin_log is None else self._pin_log.unrestored_pins(record)
 
     def record_policy(self, before: NamespaceRecord, policy: Policy) -> dict[int, int]:
         """If a TTL was raised or removed, log which blocks had expired by then.
@@ -320,7 +367,9 @@ class ChangeHistory:
             current_ms = self._driver.clock.now_ms() + self._driver.engine.skew_ms - request.lag_ms
         for space, change in changes:
             is_new = self._filter is None or self._filter.add(request.kind, space, change)
-            if is_new and space in names:
+            if is_new and space in names and change.slot == ERASURE_SLOT:
+                await self._apply_erasure(names[space], change)
+            elif is_new and space in names:
                 # A deleted namespace or a wrong clock must not hold up the other changes.
                 with contextlib.suppress(KvorumError):
                     self._apply_change(request.kind, names[space], change, current_ms)
@@ -335,6 +384,13 @@ class ChangeHistory:
             message = "missed changes are not on record, so older blocks are discarded: slots=%d"
             _LOG.warning(message, len(missed.slots))
             self._filter.add_watermarks(request.kind, missed)
+
+    async def _apply_erasure(self, name: NamespaceId, change: Tombstone) -> None:
+        tag = tag_of_key(change.key)
+        if self._filter is not None:  # only the filter can tell that the log lacks it
+            self.record(ChangeKind.OVERWRITE, name, (change.key,), change.slot, change.clock)
+        if self._driver.engine.erased_at(name, tag) < change.clock:
+            await self.erase(name, tag, change.clock)
 
     async def _drop_suspects(self, kind: ChangeKind, missed: LogWatermarks) -> None:
         """Apply changes whose keys are unknown to the blocks in the index.
@@ -405,6 +461,9 @@ class ChangeHistory:
         deleted = missed.deleted(record, rows)
         mask = missed.are_unchanged(record, rows)
         mask &= missed.are_unexpired(record, rows, used_ms, now_ms)
+        if erased := missed.erased(record, rows):
+            pinned = self._unrestored_pins(record)
+            mask[[at for at in erased if rows.keys[at] not in pinned]] = False
         accepted = self._restore(rows, mask.tolist())
         for key, clock in deleted.items():  # newer files come first, and may have descendants
             self._driver.apply(DropOlder(record.id, key, clock, is_delete=True))

@@ -125,6 +125,11 @@ class PinLog:
         if self._tasks:  # otherwise it was closed meanwhile
             self._tasks.append(asyncio.create_task(self._load(prefixes), name="pinned-blocks"))
 
+    def unrestored_pins(self, record: NamespaceRecord) -> frozenset[bytes]:
+        """Return the blocks whose saved pins the engine does not know yet."""
+        marks = self._unrestored.get(namespace_digest(record), {})
+        return frozenset(self._lasting_pins(marks.values()))
+
     def _lasting_pins(self, marks: Iterable[SavedMark]) -> list[bytes]:
         now_ms = self._driver.clock.now_ms()
         pins = (mark for mark in marks if mark.state == MarkState.PINNED)

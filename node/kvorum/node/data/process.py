@@ -193,6 +193,7 @@ class DataProcess:
             self._invalidations,
             self._tiers,
             self._host_progress or MemberProgress(),
+            self._pin_log,
         )
         self._held_changes = HeldChanges(self._driver)
         self._migration_feed = DriveMigrationFeed(

@@ -11,9 +11,11 @@ from numpy.typing import NDArray
 from kvorum.core import limits
 from kvorum.core.fingerprint import KEYED_ADAPTER
 from kvorum.core.keys import blocks_per_segment
+from kvorum.core.owners import tags_of
 from kvorum.core.structures.fair_record import FairShares
 from kvorum.node.data.tombstone_log import (
     ALL_NAMESPACES,
+    ERASURE_SLOT,
     IDLE_TTL_SLOT,
     NO_KEY,
     TTL_SLOT,
@@ -25,7 +27,7 @@ from kvorum.node.engine.events.base import NamespaceRecord
 from kvorum.node.engine.events.tiers import ColdRows
 from kvorum.node.engine.index.tombstones import Tombstone
 from kvorum.node.ipc.change_messages import ChangeKind
-from kvorum.placement.hosts.changes import Action, HostChange
+from kvorum.placement.hosts.changes import Action, HostChange, tag_of_key
 
 CHANGES_MAX: Final = 1 << 20
 """Changes of each kind that are kept by key. Beyond it, a namespace's excess raises watermarks."""
@@ -42,10 +44,16 @@ class RestoreFilter:
         self._shares = {kind: FairShares[bytes](CHANGES_MAX) for kind in ChangeKind}
         self._watermarks = {kind: LogWatermarks() for kind in ChangeKind}
         self._expired_ms: dict[tuple[bytes, int], int] = {}
+        self._erased: dict[tuple[bytes, int], int] = {}  # the logs limit it
         self._overwritten: set[int] = set()  # only an overwrite of these can be current
 
     def add(self, kind: ChangeKind, space: bytes, change: Tombstone) -> bool:
         """Add a change in the namespace with the digest `space`; return whether it is new."""
+        if change.slot == ERASURE_SLOT:
+            erasure = space, tag_of_key(change.key)
+            known = self._erased.get(erasure, 0)
+            self._erased[erasure] = max(change.clock, known)
+            return change.clock > known
         if change.slot >= limits.SLOTS:
             known_ms = self._expired_ms.get((space, change.slot), 0)
             time_ms = change.clock >> COUNTER_BITS
@@ -67,6 +75,8 @@ class RestoreFilter:
         """Add a change from the hosts' logs, which covers what `HostChange.removes`."""
         if change.action is Action.DISCARD:
             self.discard({space: ANY_CLOCK})
+        elif change.action is Action.ERASE:
+            self._erased[space, change.tag] = ANY_CLOCK
         elif change.action is Action.EXPIRE:
             self.add(ChangeKind.OVERWRITE, space, Tombstone(NO_KEY, change.slot, change.clock, 0))
         for key in change.split_keys():
@@ -124,6 +134,17 @@ class RestoreFilter:
                 in_slots = (watermarks.slots.get(slot, 0) for slot in rows.slots)
                 mask &= stored > _column(min(clock, latest) for clock in in_slots)
         return mask
+
+    def erased(self, record: NamespaceRecord, rows: ColdRows) -> list[int]:
+        """Return the positions of the blocks that an erasure covers."""
+        if not self._erased:
+            return []
+        space = namespace_digest(record)
+        return [
+            at
+            for at, owner in enumerate(rows.owners)
+            if any(self._erased.get((space, tag), 0) >= rows.clocks[at] for tag in tags_of(owner))
+        ]
 
     def are_unexpired(
         self, record: NamespaceRecord, rows: ColdRows, used_ms: Sequence[int], now_ms: int

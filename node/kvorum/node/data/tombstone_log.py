@@ -54,6 +54,8 @@ TTL_SLOT: Final = limits.SLOTS
 """The slot of a record which states that the blocks stored before its timestamp have expired."""
 IDLE_TTL_SLOT: Final = limits.SLOTS + 1
 """The same for the blocks last used before its timestamp."""
+ERASURE_SLOT: Final = limits.SLOTS + 2
+"""The slot of an erasure, whose key stands for its tag."""
 
 _BODY: Final = struct.Struct("<16s64sHQQ")
 _RECORD_BYTES: Final = _BODY.size + CRC_BYTES

@@ -45,6 +45,7 @@ from kvorum.node.engine.events.blocks import (
     DropOverwritten,
     EndRead,
     EndReads,
+    EraseBlocks,
     EvictAhead,
     GetFilter,
     LocateParts,
@@ -126,6 +127,7 @@ from kvorum.node.engine.handlers.anti_entropy import (
     MigrationHandler,
 )
 from kvorum.node.engine.handlers.batch_writes import BatchWriteHandler
+from kvorum.node.engine.handlers.erasure import ErasureHandler
 from kvorum.node.engine.handlers.lookups import FilterBuilder, LookupHandler
 from kvorum.node.engine.handlers.pins import PinHandler
 from kvorum.node.engine.handlers.promotion import PromotionHandler
@@ -197,6 +199,16 @@ class Engine:
         effects = tuple(self._effects)
         self._effects.clear()
         return reply, effects
+
+    def has_owners(self, name: NamespaceId) -> bool:
+        """Return whether any block of a namespace has had an owner since the start."""
+        namespace = self._state.namespaces.find(name)
+        return namespace is not None and namespace.has_owners
+
+    def erased_at(self, name: NamespaceId, tag: int) -> int:
+        """Return the timestamp of the last erasure of a tag that it remembers, or 0."""
+        namespace = self._state.namespaces.find(name)
+        return 0 if namespace is None else self._state.erasures.latest(namespace, tag)
 
     @property
     def eviction(self) -> str:
@@ -462,6 +474,7 @@ class Engine:
         pins = PinHandler(self._state)
         return {
             ApplyNamespace: self._apply_namespace,
+            EraseBlocks: ErasureHandler(self._state).erase,
             SetQuota: self._state.reservations.quotas.set,
             Lookup: lookups.lookup,
             EndRead: self._reads.end,

@@ -14,6 +14,7 @@ from kvorum.node.engine.eviction.registry import POLICIES
 from kvorum.node.engine.eviction.retention import Retention
 from kvorum.node.engine.hot_slots import HotMissTracker, SlotReadCounter
 from kvorum.node.engine.index.cleanup import CorruptionHandler, Sweeper
+from kvorum.node.engine.index.erasures import Erasures
 from kvorum.node.engine.index.history import MissHistory
 from kvorum.node.engine.index.insertion import BlockInserter
 from kvorum.node.engine.index.namespaces import Namespaces
@@ -75,6 +76,7 @@ class State:
     context: EngineContext = field(init=False)
     history: MissHistory = field(init=False)
     tombstones: Tombstones = field(init=False)
+    erasures: Erasures = field(init=False)
     retention: Retention = field(init=False)
     pins: PinTable = field(init=False)
     store: BlockStore = field(init=False)
@@ -114,6 +116,7 @@ class State:
         self.tombstones = Tombstones(
             settings.tombstones_max, settings.tombstone_ttl_ms, clock, self.effects
         )
+        self.erasures = Erasures()
         policy = POLICIES[settings.eviction]()
         self.retention = Retention(context, policy, settings)
         self.pins = PinTable(context, self.retention, self.tombstones, settings.unpins_max)

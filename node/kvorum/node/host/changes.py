@@ -80,6 +80,7 @@ class ChangeFollower:
 
     Attributes:
         state: the host's position and lease.
+        erased: the `clock` of each of its latest erasures, and the blocks that this has removed.
     """
 
     def __init__(
@@ -91,6 +92,7 @@ class ChangeFollower:
         listener: PollListener,
     ) -> None:
         self.state = Follower()
+        self.erased = deque[tuple[int, int]](maxlen=limits.HOST_ERASURES_REPORTED)
         self._node = node
         self._driver = node.driver
         self._control = control
@@ -279,7 +281,7 @@ class ChangeFollower:
                 elif change.action is Action.UNPIN and not change.keys:
                     _LOG.warning("releasing pins, as unpins are not on record: %s/%s", *change.name)
             self._listener.on_changes()
-            await self._driver.apply(ApplyHostChanges(changes, page.position))
+            self.erased += await self._driver.apply(ApplyHostChanges(changes, page.position))
         if not page.more and not self._has_restored:
             await self._driver.apply(BeginRestore())
             self._has_restored = True

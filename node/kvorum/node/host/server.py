@@ -140,6 +140,8 @@ class HostNode(NonVotingNode):
         """See `PollListener`."""
         report = await self._status.report()
         report.has_drives = bool(self._config.cold_dir)
+        report.keeps_owners = True
+        report.erased_blocks.update(dict(self._changes.erased))
         if self._node.lifecycle.draining:
             report.drain.CopyFrom(self._drain.progress())
             report.drain.serves_pulls = report.problem == LEAVING

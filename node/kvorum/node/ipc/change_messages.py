@@ -9,7 +9,8 @@ import enum
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from kvorum.node.engine.events.base import Event
+from kvorum.node.engine.events.base import Event, NamespaceId
+from kvorum.node.engine.events.blocks import ErasedPage
 
 
 class ChangeKind(enum.IntEnum):
@@ -74,3 +75,15 @@ class SetCursor(Event[None]):
 @dataclass(frozen=True, slots=True)
 class BeginRestore(Event[None]):
     """Restore the drives' blocks: the node knows what has changed while it was away."""
+
+
+@dataclass(frozen=True, slots=True)
+class EraseOwner(Event[ErasedPage]):
+    """Member: erase a tag's blocks, and reply with the totals once that is durable.
+
+    With a `clock` it repeats an erasure from the hosts' log, for blocks that were copied meanwhile.
+    """
+
+    namespace: NamespaceId
+    tag: int
+    clock: int = 0

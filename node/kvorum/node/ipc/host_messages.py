@@ -25,8 +25,11 @@ class LoadProgress(Event[SavedProgress]):
 
 
 @dataclass(frozen=True, slots=True)
-class ApplyHostChanges(Event[None]):
-    """Host: apply changes, and save the position after them once the drives reflect it."""
+class ApplyHostChanges(Event[list[tuple[int, int]]]):
+    """Host: apply changes, and save the position after them once the drives reflect it.
+
+    Reply: the `clock` of each erasure among them that has removed blocks, and how many.
+    """
 
     changes: list[HostChange]
     position: Position

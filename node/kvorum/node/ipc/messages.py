@@ -298,6 +298,7 @@ _OWN: Final[tuple[type[Event[Any]], ...]] = (
     host_messages.ApplyHostChanges,
     host_messages.ReadUnlogged,
     host_messages.ReadOwnChanges,
+    change_messages.EraseOwner,
     host_messages.ApplyUnpins,
     host_messages.DiscardMissed,
     host_messages.TakeLocations,

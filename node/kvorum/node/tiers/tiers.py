@@ -247,6 +247,11 @@ class Tiers:
         elif self._remote is not None and isinstance(effect, Replicate) and effect.overwrite:
             self._remote.delete_soon(effect.namespace, effect.key)
 
+    async def erase_remote(self, namespace: NamespaceId, tag: int) -> None:
+        """See `RemoteTier.erase`. The store may have blocks that no member has any more."""
+        if self._remote is not None:
+            await self._remote.erase(namespace, tag)
+
     @property
     def needs_sync(self) -> bool:
         """Whether a power loss could resurrect a dropped copy."""

@@ -34,6 +34,17 @@ class Action(enum.IntEnum):
     UNPIN = 3
     EXPIRE = 4
     DISCARD = 5
+    ERASE = 6
+
+
+def key_of_tag(tag: int) -> bytes:
+    """Return the key that stands for an erasure's tag in a log."""
+    return tag.to_bytes(limits.KEY_BYTES, "little")
+
+
+def tag_of_key(key: bytes) -> int:
+    """Return the argument of `key_of_tag`."""
+    return int.from_bytes(key[:8], "little")
 
 
 class HostChange(NamedTuple):
@@ -51,6 +62,11 @@ class HostChange(NamedTuple):
     def name(self) -> Name:
         """Its namespace."""
         return self.tenant, self.namespace
+
+    @property
+    def tag(self) -> int:
+        """What an erasure names; see `kvorum.core.owners`."""
+        return tag_of_key(self.keys)
 
     def split_keys(self) -> list[bytes]:
         """Return the keys of the blocks that it names."""
@@ -220,7 +236,8 @@ class Follower:
             self._copies.remove(copy)
 
     def _remember(self, change: HostChange) -> None:
-        is_discard = change.action is Action.DISCARD
+        # An erasure may cover any block of a copy, so the copy must start after it.
+        is_discard = change.action in (Action.DISCARD, Action.ERASE)
         if not is_discard and change.action not in (Action.DELETE, Action.OVERWRITE):
             return
         name, keys = change.name, change.split_keys()
@@ -229,6 +246,7 @@ class Follower:
                 copy.is_outdated = True
         if is_discard:
             self._unknown.raise_to(name, change.number)
+            return
         for key in keys:
             if displaced := self._named.put(name, key, change.number):
                 other, _, number = displaced

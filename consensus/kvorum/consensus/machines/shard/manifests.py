@@ -37,7 +37,7 @@ class Manifest(NamedTuple):
         size_bytes: total size of all parts.
         zones: bit i is set if the shard's i-th member, sorted by zone, holds the payload.
         generation: the namespace's generation at the store; earlier ones are unreadable.
-        group: identifies the writer's part group.
+        group: with `write_id`, the block's owner; 0 for none.
         write_id: the 16-byte ID under which the payload was staged.
         changed_ms: log time of the store or delete. It is negative for an imported block that
             predates this shard's log.
@@ -199,6 +199,10 @@ class Manifests:
     def of_slots(self, part: int, slots: Container[bytes]) -> list[tuple[bytes, bytes]]:
         """Return a partition's unordered (key, record) pairs in `slots`, each 2 bytes LE."""
         return [row for row in self._records.unordered(part) if row[1][_SLOT] in slots]
+
+    def containing(self, part: int, data: bytes) -> list[bytes]:
+        """Return the keys of a partition whose records have these bytes, without decoding any."""
+        return [key for key, record in self._records.unordered(part) if data in record]
 
     def part_size(self, part: int) -> int:
         """Return the number of entries in a partition."""

@@ -80,6 +80,7 @@ class ReplicationEncoder:
         may_pull: whether the peer pulls large uncompressed blocks.
         pulled_bytes: their payload, for the caller to reset.
         may_invalidate: whether the peer applies invalidations: a replica does, a fill does not.
+        keeps_owners: whether the peer does. If not, it could not erase a block that has one.
 
     Args:
         driver: reads blocks.
@@ -103,6 +104,7 @@ class ReplicationEncoder:
         self.compressor: Compressor | None = None
         self.may_pull = False
         self.may_invalidate = False
+        self.keeps_owners = True
         self.pulled_bytes = 0
         self._current_ms = current_ms
         self._follows = follows
@@ -172,6 +174,9 @@ class ReplicationEncoder:
                 self._on_lost()
             if effect.overwrite:
                 return await self._send_invalidation(entry, DropOverwritten.of(effect))
+            return False
+        block = found.block if isinstance(found, Snapshot) else found
+        if block.owner and not self.keeps_owners:
             return False
         if isinstance(found, Snapshot):
             await self._send_block(entry.sequence, found)
@@ -275,6 +280,7 @@ class ReplicationEncoder:
             age_ms=max(self._driver.clock.now_ms() - block.stored_ms, 0),
             overwrite=block.overwrite,
             created=block.created,
+            owner=block.owner,
         )
         if self._opened_current_ms and self._follows(block.slot):
             message.lag_ms = max(self._driver.clock.now_ms() - self._opened_current_ms, 0)

@@ -61,6 +61,7 @@ class Filler:
         Raises:
             KvorumError: the transfer failed.
         """
+        request.keeps_owners = True
         peer = self._channels.bulk(self._source)
         if peer is not None:
             await peer.prepare_pulls()
@@ -133,6 +134,7 @@ class FillSource:
             self._driver, context.write, lambda: None, traffic, current_ms=lambda: current_ms
         )
         encoder.may_pull = request.pulls
+        encoder.keeps_owners = request.keeps_owners
         pull_bytes = _HOST_PULL_BYTES if is_for_host else _PULL_BYTES
         try:
             for batch in read_batches(entries, is_pulled=request.pulls):

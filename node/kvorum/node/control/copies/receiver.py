@@ -352,6 +352,7 @@ class ReplicaStream:
             codecs=tuple(part.codec for part in message.parts),
             created=message.created,
             sender_lag_ms=message.lag_ms if message.HasField("lag_ms") else None,
+            owner=message.owner,
         )
 
     def _happened_ms(self, message: replication_pb2.ReplicateEntry) -> int:

@@ -13,9 +13,11 @@ from itertools import compress
 from typing import Final
 
 from kvorum.core import limits
+from kvorum.core.owners import tags_of
 from kvorum.node.data.change_history import ChangeHistory
 from kvorum.node.data.host.engine import DISCARD_BLOCKS, ApplyHostChange, DiscardBlocks
 from kvorum.node.data.host.outbox import HostOutbox, has_versions
+from kvorum.node.data.restore_filter import ANY_CLOCK
 from kvorum.node.data.tombstone_log import decode_page, namespace_digest
 from kvorum.node.engine.events.base import NamespaceId, NamespaceRecord, ReplicaBlock
 from kvorum.node.engine.events.tiers import ColdRows
@@ -129,7 +131,8 @@ class HostChanges:
     async def _load(self, _: LoadProgress) -> SavedProgress:
         return self._progress.load(await self._history.begin_catch_up())
 
-    async def _apply(self, request: ApplyHostChanges) -> None:
+    async def _apply(self, request: ApplyHostChanges) -> list[tuple[int, int]]:
+        erased = []
         for change in request.changes:
             record = self._driver.engine.namespace(NamespaceId(*change.name))
             if record is None or record.deleted:
@@ -138,11 +141,22 @@ class HostChanges:
                 missed.add_logged(namespace_digest(record), change)
             if change.action is Action.DISCARD:
                 await self._discard(record.id)
+            elif change.action is Action.ERASE:
+                if count := await self._erase(record.id, change.tag):
+                    erased.append((change.clock, count))
             elif change.action is not Action.EXPIRE:  # blocks in the index expire by themselves
                 self._change_blocks(change)
         self._progress.position = request.position
         # After a crash, a delete that is applied again would also remove a later store.
         self._history.checkpoint_soon()
+        return erased
+
+    async def _erase(self, name: NamespaceId, tag: int) -> int:
+        def is_covered(block: ReplicaBlock) -> bool:
+            return block.namespace == name and tag in tags_of(block.owner)
+
+        self._discard_pulls(range(limits.SLOTS), is_covered)
+        return (await self._history.erase(name, tag, ANY_CLOCK)).blocks
 
     def _change_blocks(self, change: HostChange) -> None:
         removed = self._driver.apply(ApplyHostChange(change))

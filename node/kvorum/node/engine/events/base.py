@@ -194,7 +194,7 @@ class ReplicaBlock(NamedTuple):
 
     `codecs` has one entry per part, or none if all are 0. `created` is the namespace's creation
     number, 0 if unknown. The sender has applied all deletes up to `sender_lag_ms` ago; None if that
-    is unknown. It is not stored.
+    is unknown. It is not stored. For `owner`, see `kvorum.core.owners`.
     """
 
     namespace: NamespaceId
@@ -212,6 +212,7 @@ class ReplicaBlock(NamedTuple):
     codecs: tuple[int, ...] = ()
     created: int = 0
     sender_lag_ms: int | None = None
+    owner: bytes = b""
 
 
 @dataclass(frozen=True, slots=True)

@@ -338,6 +338,38 @@ class Snapshot:
     extents: tuple[Extent, ...]
 
 
+class ErasedPage(NamedTuple):
+    """What a step of an erasure has done.
+
+    Attributes:
+        blocks: how many it has removed.
+        pinned: the key and the slot of each block that stays.
+        following: the next `start`; None after the last step.
+    """
+
+    blocks: int
+    pinned: list[tuple[bytes, int]]
+    following: int | None
+
+
+@dataclass(frozen=True, slots=True)
+class EraseBlocks(Event[ErasedPage]):
+    """Remove the next blocks that a tag of `kvorum.core.owners` covers, unless they are pinned.
+
+    Attributes:
+        clock: later blocks stay.
+        rejects_copies: whether the node also refuses such blocks from now on.
+        spared: blocks whose pins are not restored yet.
+    """
+
+    namespace: NamespaceId
+    tag: int
+    clock: int
+    start: int = 0
+    rejects_copies: bool = False
+    spared: frozenset[bytes] = frozenset()
+
+
 @dataclass(frozen=True, slots=True)
 class Delete(Event["tuple[int, ...]"]):
     """Delete blocks and their descendants. Reply: the number of blocks removed per key."""

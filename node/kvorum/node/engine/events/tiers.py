@@ -221,6 +221,7 @@ class ColdRows(NamedTuple):
     codecs: Sequence[tuple[int, ...]]
     handles: Sequence[int]
     recoded: Sequence[tuple[int, ...]] = ()
+    owners: Sequence[bytes] = ()
 
     def selected(self, wanted: Sequence[bool]) -> ColdRows:
         """Return the blocks for which `wanted` is true."""
@@ -251,6 +252,7 @@ class ColdRows(NamedTuple):
             ),
             self.codecs[position] if any(self.codecs[position]) else (),
             self.created,
+            owner=self.owners[position] if self.owners else b"",
         )
 
 

@@ -13,6 +13,7 @@ from itertools import repeat
 from typing import Any, Final, NamedTuple
 
 from kvorum.core.errors import DrainingError, InternalError, KvorumError, NamespaceNotFoundError
+from kvorum.core.owners import split_writer
 from kvorum.core.structures.columns import gather, present, records, scaled, scatter, split, take
 from kvorum.node.engine.events.base import Condition, Outcome, Replicate, WriteReply
 from kvorum.node.engine.events.blocks import (
@@ -292,6 +293,8 @@ class BatchWriteHandler:
         insert = InsertBatch(
             keys, parents, indexes, slots, groups, clocks, stored_ms, (overwrite,) * count, runs
         )
+        if owner := split_writer(event.writer)[1]:
+            insert = insert._replace(owners=(owner,) * count)
         # The ancestors stay held until their children are linked.
         held, batch.held = ((), batch.held) if batch.runs else (batch.held, ())
         self._access_buffer.defer(partial(self._insert, namespace, insert, held))

@@ -69,6 +69,7 @@ class ReplicaHandler:
         self._reservations = state.reservations
         self._staging = state.staging
         self._tombstones = state.tombstones
+        self._erasures = state.erasures
         self._clock = state.clock
         self._counters = state.counters
         self._effects = state.effects
@@ -155,8 +156,9 @@ class ReplicaHandler:
         stored_ms = [min(time_ms, self._clock.now_ms) for time_ms in times]
         self._reservations.unstage_many(namespace, runs)
         self._counters.replica_blocks += len(grants)
+        owners = [block.owner for block in blocks]
         insert = InsertBatch(
-            keys, parents, indexes, slots, groups, clocks, stored_ms, overwrites, runs
+            keys, parents, indexes, slots, groups, clocks, stored_ms, overwrites, runs, (), owners
         )
         self._inserter.add(namespace, insert)
         if self._staging:
@@ -218,7 +220,7 @@ class ReplicaHandler:
             self._store.drop(row, Miss.INVALIDATED)
 
     def is_obsolete(self, namespace: Namespace, block: ReplicaBlock) -> bool:
-        """Whether the block loses to the local copy, was deleted or has expired.
+        """Whether the block loses to the local copy, was deleted or erased, or has expired.
 
         If both copies have the same group, the local one adopts the winning timestamp.
         """
@@ -226,7 +228,8 @@ class ReplicaHandler:
             return True  # belongs to an earlier namespace of the same name
         if self.is_outdated(namespace, block):
             return True
-        if self._tombstones.is_overwritten(namespace, block.key, block.clock):
+        is_overwritten = self._tombstones.is_overwritten(namespace, block.key, block.clock)
+        if is_overwritten or (block.owner and self._is_erased(namespace, block)):
             return True
         row = self._store.find(namespace, block.key)
         if row is None:
@@ -241,6 +244,11 @@ class ReplicaHandler:
             flags = self._rows.flags[row] & ~OVERWRITE
             self._rows.flags[row] = flags | (OVERWRITE if block.overwrite else 0)
         return True
+
+    def _is_erased(self, namespace: Namespace, block: ReplicaBlock) -> bool:
+        """An erasure leaves pinned blocks, so those can still be repaired and migrated."""
+        is_covered = self._erasures.covers(namespace, block.owner, block.clock)
+        return is_covered and not self._pins.waiting_at(namespace, block.key)
 
     def is_outdated(self, namespace: Namespace, block: ReplicaBlock | BlockVersion) -> bool:
         """Whether a block from a peer or from the disk was deleted or has expired."""
@@ -353,6 +361,7 @@ class ReplicaHandler:
             overwrite=block.overwrite,
             stored_ms=min(block.stored_ms, self._clock.now_ms),
             runs=grant.runs,
+            owner=block.owner,
         )
         row = self._store.find(namespace, block.key)
         if row is not None:

@@ -138,6 +138,7 @@ class ColdRestoreHandler:
             rows.overwrites,
             runs,
             rows.handles,
+            rows.owners,
         )
         self._clock.advance_past(max(rows.clocks))
         self._inserter.add(namespace, batch)

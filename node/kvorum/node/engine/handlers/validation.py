@@ -12,6 +12,7 @@ from kvorum.core import limits
 from kvorum.core.config.codec_policy import LOSSY_CLASSES
 from kvorum.core.errors import FingerprintError, InvalidArgumentError, TooLargeError
 from kvorum.core.keys import slot_of
+from kvorum.core.owners import OWNER_BYTES
 from kvorum.core.validation import check_range
 from kvorum.node.engine.events.base import ReplicaBlock, WriteItem
 from kvorum.node.engine.index.namespaces import Namespace
@@ -81,6 +82,10 @@ def _is_allowed(namespace: Namespace, codec: int) -> bool:
 
 def check_replica(namespace: Namespace, block: ReplicaBlock) -> None:
     """Validate a block sent by a peer; raises as `check_item` does."""
+    if len(block.owner) not in (0, OWNER_BYTES):
+        raise InvalidArgumentError(
+            f"the owner has {len(block.owner)} bytes", field="owner", limit=f"0 or {OWNER_BYTES}"
+        )
     _check_place(namespace, block)
     if len(block.frame_sizes) != namespace.parts or len(block.frame_crc32c) != namespace.parts:
         raise FingerprintError(

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from kvorum.core.errors import InvalidArgumentError, KvorumError, NamespaceNotFoundError
+from kvorum.core.owners import split_writer
 from kvorum.node.engine.events.base import Condition, Outcome, Replicate, WriteItem, WriteReply
 from kvorum.node.engine.events.blocks import BeginWriteBatch
 from kvorum.node.engine.handlers.validation import check_item
@@ -188,7 +189,7 @@ class WriteHandler:
             self._staging.end(group)
             return self.already_stored(namespace, row)
         overwrite = namespace.is_overwrite(group.condition, is_present=row is not None)
-        payload = self._payload(number, runs, overwrite=overwrite)
+        payload = self._payload(number, runs, group.writer, overwrite=overwrite)
         if row is not None:
             self._retention.check_replacement(row, runs)
         self._staging.transfer_parts(group)
@@ -216,7 +217,7 @@ class WriteHandler:
             self._reservations.release(namespace, (run,))
             return stored
         overwrite = namespace.is_overwrite(condition, is_present=row is not None)
-        payload = self._payload(number, [run], overwrite=overwrite)
+        payload = self._payload(number, [run], writer, overwrite=overwrite)
         if row is not None:
             self._retention.check_replacement(row, (run,))
         self._reservations.unstage(namespace, (run,))
@@ -230,13 +231,14 @@ class WriteHandler:
         fields = ((parts.frame_sizes(run), parts.checksums(run)) for run in runs)
         return group_of(item.key, writer, fields)
 
-    def _payload(self, number: int, runs: list[int], *, overwrite: bool) -> Payload:
+    def _payload(self, number: int, runs: list[int], writer: str, *, overwrite: bool) -> Payload:
         return Payload(
             number,
             self._clock.tick(),
             overwrite=overwrite,
             stored_ms=self._clock.now_ms,
             runs=runs,
+            owner=split_writer(writer)[1],
         )
 
     def _place(

@@ -42,6 +42,7 @@ class InsertBatch(NamedTuple):
     Attributes:
         runs: the runs of all parts, block by block.
         handles: the copies of blocks that are only in the cold tier; empty for resident blocks.
+        owners: may be empty if no block has one.
     """
 
     keys: Sequence[bytes]
@@ -54,6 +55,7 @@ class InsertBatch(NamedTuple):
     overwrites: Sequence[bool]
     runs: Sequence[int]
     handles: Sequence[int] = ()
+    owners: Sequence[bytes] = ()
 
     @classmethod
     def of(cls, block: WriteItem | ReplicaBlock, payload: Payload) -> InsertBatch:
@@ -68,6 +70,7 @@ class InsertBatch(NamedTuple):
             (payload.stored_ms,),
             (payload.overwrite,),
             payload.runs,
+            owners=(payload.owner,),
         )
 
 
@@ -113,6 +116,9 @@ class BlockInserter:
         scatter(table.group, rows, batch.groups)
         scatter(table.clock, rows, batch.clocks)
         scatter(table.stored_ms, rows, batch.stored_ms)
+        if any(batch.owners):
+            table.set_owners(rows, batch.owners)
+            namespace.has_owners = True
         scatter(table.run, rows, self._parts.join_many(batch.runs, rows))
         fill((table.stamp,), rows, self._clock.stamp & _STAMP_MASK)
         fill((table.used_ms,), rows, self._clock.now_ms)

@@ -127,6 +127,7 @@ class Namespace:
         disk_bytes: what those copies take in the cold tier.
         staged_bytes: arena bytes of writes in progress.
         tenant_usage: shared with the tenant's other namespaces until this one is deleted.
+        has_owners: whether any of its blocks has ever had an owner.
         has_refused_pins: whether it has ever not taken a peer's pin, as for lack of room.
         deletes: how many tombstones it has received.
     """
@@ -142,6 +143,7 @@ class Namespace:
         "frame_sizes",
         "had_ttl",
         "has_fast_path",
+        "has_owners",
         "has_refused_pins",
         "has_ttl",
         "is_keyed_per_zone",
@@ -184,6 +186,7 @@ class Namespace:
         self.disk_bytes = 0
         self.staged_bytes = 0
         self.tenant_usage = TenantUsage()
+        self.has_owners = False
         self.has_refused_pins = False
         self.deletes = 0
         self.lookup_hits = 0

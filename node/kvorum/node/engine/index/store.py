@@ -49,6 +49,7 @@ class Payload:
     overwrite: bool
     stored_ms: int
     runs: Sequence[int]
+    owner: bytes = b""
 
 
 @dataclass(slots=True)
@@ -149,6 +150,7 @@ class BlockStore:
             *[grouped(column, namespace.parts) for column in (frame_sizes, checksums, codecs)],
             repeat(record.created),
             repeat(None),
+            table.owners(rows) if namespace.has_owners else repeat(b""),
         ]
         return records(ReplicaBlock, zip(*fields, strict=False))
 
@@ -192,6 +194,8 @@ class BlockStore:
         rows.group[row] = payload.group
         rows.clock[row] = payload.clock
         rows.stored_ms[row] = payload.stored_ms
+        rows.set_owners([row], [payload.owner])
+        namespace.has_owners |= bool(payload.owner)
         rows.flags[row] = rows.flags[row] & ~OVERWRITE | (OVERWRITE if payload.overwrite else 0)
         if rows.flags[row] & COLD:
             self._mark_resident([row])

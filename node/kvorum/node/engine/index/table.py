@@ -15,6 +15,7 @@ from typing import Any, ClassVar, Final
 import numpy as np
 from numpy.typing import NDArray
 
+from kvorum.core.owners import pack_owner, unpack_owner
 from kvorum.core.structures.columns import fill, gather, scatter
 
 NO_ROW: Final = -1
@@ -164,6 +165,8 @@ class BlockTable(ColumnTable):
         group: id of the stored part group.
         clock: HLC timestamp of the write.
         stored_ms: time of the original write, no later than local time.
+        salt: the first word of its owner; see `kvorum.core.owners`.
+        user: the second word.
         run: run of the first part.
         copied_at: with `HAS_COPY`, the position in its namespace's `copied_rows`.
         copy_saved: with `HAS_COPY`, the disk pages that the copy saves by compression.
@@ -190,6 +193,8 @@ class BlockTable(ColumnTable):
         "group": "Q",
         "clock": "Q",
         "stored_ms": "q",
+        "salt": "Q",
+        "user": "Q",
         "run": "i",
         "copied_at": "I",
         "copy_saved": "I",
@@ -218,6 +223,8 @@ class BlockTable(ColumnTable):
     group: array[int]
     clock: array[int]
     stored_ms: array[int]
+    salt: array[int]
+    user: array[int]
     run: array[int]
     copied_at: array[int]
     copy_saved: array[int]
@@ -241,6 +248,8 @@ class BlockTable(ColumnTable):
     all_group: NDArray[np.uint64]
     all_clock: NDArray[np.uint64]
     all_stored_ms: NDArray[np.int64]
+    all_salt: NDArray[np.uint64]
+    all_user: NDArray[np.uint64]
     all_run: NDArray[np.int32]
 
     def open(self, ns_id: int, indexes: Sequence[int], slots: Sequence[int]) -> list[int]:
@@ -251,7 +260,18 @@ class BlockTable(ColumnTable):
         fill((self.ns_id,), rows, ns_id)
         fill((self.parent_row, self.child, self.next, self.prev), rows, NO_ROW)
         fill((self.hot, self.pins, self.holds, self.readers, self.hits, self.leased), rows, 0)
+        fill((self.salt, self.user), rows, 0)
         return rows
+
+    def set_owners(self, rows: list[int], owners: Sequence[bytes]) -> None:
+        """Give blocks these owners."""
+        salts, users = zip(*map(unpack_owner, owners), strict=True)
+        scatter(self.salt, rows, salts)
+        scatter(self.user, rows, users)
+
+    def owners(self, rows: list[int]) -> Iterator[bytes]:
+        """Yield the owner of each block."""
+        return map(pack_owner, gather(self.salt, rows), gather(self.user, rows))
 
     def close(self, rows: list[int]) -> None:
         """Clear the rows of a dropped subtree, and free those that have no holds."""

@@ -21,6 +21,7 @@ from kvorum.core.checksum import crc32c
 from kvorum.core.errors import ChecksumError, KvorumError, UnavailableError
 from kvorum.core.validation import check_range
 from kvorum.node.member.strong.named_values import as_manifest
+from kvorum.node.member.strong.owned_blocks import owner_of
 from kvorum.node.member.strong.payload import Payload
 from kvorum.node.member.strong.tier import StrongTier
 from kvorum.node.runtime.clock import Clock
@@ -150,7 +151,7 @@ class PageExport:
         source: bytes | Manifest
         if isinstance(found, Manifest):
             ttl_ms = wanted.namespace.policy.ttl_ms
-            source, entry.parts = found, found.parts
+            source, entry.parts, entry.owner = found, found.parts, owner_of(found)
             expires_ms = found.changed_ms + ttl_ms if ttl_ms else None
         else:
             source = found.data if found.reference is None else as_manifest(found, found.reference)

@@ -21,6 +21,7 @@ from kvorum.core import limits
 from kvorum.core.checksum import crc32c
 from kvorum.core.errors import ChecksumError, InvalidArgumentError, KvorumError, UnavailableError
 from kvorum.core.keys import named_slot
+from kvorum.core.owners import with_owner
 from kvorum.core.validation import check_range
 from kvorum.node.control.rpc.proto_conversion import check_put
 from kvorum.node.member.strong.named_values import ValueName
@@ -141,9 +142,11 @@ class EntryImport:
         self.counts.present += not written.applied
 
     async def _store_blocks(self, namespace: NamespaceEntry, items: Sequence[_Item]) -> None:
-        opening = cache_pb2.PutOpen(
-            items=[_put_item(item.entry) for item in items], writer=self._writer
-        )
+        for owner, run in groupby(items, lambda item: item.entry.owner):
+            await self._put(namespace, list(run), with_owner(self._writer, owner))
+
+    async def _put(self, namespace: NamespaceEntry, items: Sequence[_Item], writer: str) -> None:
+        opening = cache_pb2.PutOpen(items=[_put_item(item.entry) for item in items], writer=writer)
         check_put(opening, limits.PART_BYTES_MAX)
         owned = [self._tier.context.ownership.owns(item.entry.slot) for item in items]
         results = await self._tier.put(namespace, opening, owned, _frames(items), self._end)

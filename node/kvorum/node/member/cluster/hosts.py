@@ -276,6 +276,7 @@ class HostRegistry:
         for state in states:
             state.report.ClearField("namespaces")  # any tenant may list the hosts
             state.report.ClearField("load")
+            state.report.ClearField("erased_blocks")
         return states
 
     def choose(self, seed: str, zone: str, count: int) -> list[HostEntry]:
@@ -339,7 +340,7 @@ class HostRegistry:
             if not pending:
                 settled.set()
 
-    async def settle(self, deadline_s: float) -> list[str]:
+    async def settle(self, deadline_s: float, wait_s_max: float | None = None) -> list[str]:
         """Wait until the serving hosts have this member's changes; return all that lack them."""
         entries = list(self.hosts.values())
         settlement = self._serials.settle([one.progress for one in entries], self.roster())
@@ -349,7 +350,7 @@ class HostRegistry:
         if pending:
             self._settling[settled] = settlement.serial, pending
             try:
-                await wait_for_event(settled, min(deadline_s / 2, SETTLE_S_MAX))
+                await wait_for_event(settled, min(deadline_s / 2, wait_s_max or SETTLE_S_MAX))
             finally:
                 del self._settling[settled]
         return settlement.unconfirmed()

@@ -40,7 +40,7 @@ from kvorum.node.member.groups.groups import Groups
 from kvorum.node.member.groups.replica import CoalescedCall
 from kvorum.node.runtime.driver import EngineClient
 from kvorum.node.runtime.storage.group_commit import GroupCommit
-from kvorum.placement.hosts.changes import Action, HostChange, Page, Poll, Position
+from kvorum.placement.hosts.changes import Action, HostChange, Page, Poll, Position, key_of_tag
 from kvorum.placement.hosts.grants import Leases
 from kvorum.placement.topology import Member
 from kvorum.system import periodic
@@ -52,6 +52,8 @@ FORGET_DRIVES_AFTER_S: Final = 86_400.0
 _BARRIER_PAUSE_S: Final = 0.02
 _BARRIER_S: Final = 2.0
 _COMMIT_S: Final = 5.0
+_ERASE_S: Final = 30.0
+"""How long an erasure waits for the hosts, each of which may remove millions of blocks."""
 _QUEUED_MAX: Final = 16_384
 _BATCH_OPERATIONS: Final = 256
 _CHECK_S: Final = 10.0
@@ -132,6 +134,27 @@ class HostLog:
             HostChange(*name, action, slot, clock, b"".join(keys)) for slot, keys in by_slot.items()
         ]
         return await self.append(changes, deadline_s, wait=True)
+
+    async def erase(
+        self, names: Sequence[NamespaceId], tag: int, deadline_s: float
+    ) -> tuple[list[int], list[str]]:
+        """Log an erasure on a member of the control group, and wait for the hosts.
+
+        Returns:
+            The blocks that they have removed from each namespace, and the hosts that are behind.
+        """
+        ends_s = time.monotonic() + deadline_s
+        # Hosts report their counts by these timestamps, so they should differ from all others.
+        start = self.cluster_ms() + 1 << _COUNTER_BITS | secrets.randbits(_COUNTER_BITS - 1)
+        changes = [
+            HostChange(*name, Action.ERASE, 0, clock, key_of_tag(tag))
+            for clock, name in enumerate(names, start)
+        ]
+        await self.append(changes, deadline_s)
+        unconfirmed = await self._registry.settle(ends_s - time.monotonic(), _ERASE_S)
+        reports = [entry.report.erased_blocks for entry in self._registry.hosts.values()]
+        counts = [sum(report.get(change.clock, 0) for report in reports) for change in changes]
+        return counts, unconfirmed
 
     async def append(
         self, changes: Sequence[HostChange], deadline_s: float = _COMMIT_S, *, wait: bool = False

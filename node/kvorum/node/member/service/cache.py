@@ -23,6 +23,7 @@ from kvorum.node.member.context import ServiceContext
 from kvorum.node.member.replication.delete_gate import DeleteGate
 from kvorum.node.member.replication.zone_copies import ZoneCopies
 from kvorum.node.member.service.creations import CreationCheck
+from kvorum.node.member.service.erasure import ErasureService
 from kvorum.node.member.service.hosts.reads import HostReads
 from kvorum.node.member.service.strong_blocks import Frames, StrongBlocks
 from kvorum.placement.hosts.changes import Action
@@ -54,6 +55,7 @@ class CacheService(EventualBlocks, cache_pb2_grpc.CacheServiceServicer):  # type
         self._host_log = node.host_log
         self._member = node
         self._creations = CreationCheck(node)
+        self._erasures = ErasureService(node, strong)
 
     async def _lookup(
         self,
@@ -168,6 +170,12 @@ class CacheService(EventualBlocks, cache_pb2_grpc.CacheServiceServicer):  # type
             may_be_stale=not is_current,
             zones=self._zones(namespace) if is_current else 0,
         )
+
+    async def Erase(
+        self, request: cache_pb2.EraseRequest, context: Context
+    ) -> cache_pb2.EraseResponse:
+        """Remove the blocks of an owner."""
+        return await self._erasures.erase(request, context)
 
     async def ResolveWrite(
         self, request: cache_pb2.ResolveWriteRequest, context: Context

@@ -9,12 +9,14 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
+from collections import Counter, defaultdict
 from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
 from itertools import compress
 from struct import iter_unpack
 from typing import Any, Final, TypeAlias
 
 from kvorum.consensus.machines.control.namespaces import NamespaceEntry
+from kvorum.core import limits
 from kvorum.core.errors import InternalError, KvorumError, OutcomeUnknownError, UnavailableError
 from kvorum.core.keys import blocks_per_segment, slot_of
 from kvorum.node.control.blocks.frame_packer import Send
@@ -26,6 +28,7 @@ from kvorum.node.engine.events.base import Miss, NamespaceId, NamespaceRecord
 from kvorum.node.ipc.forwarded_put import ForwardedPut, ForwardedPutResult
 from kvorum.node.member.strong import manifest_ops
 from kvorum.node.member.strong.manifest_ops import fingerprint_digest
+from kvorum.node.member.strong.owned_blocks import blocks_with
 from kvorum.node.member.strong.tier import StrongHost
 from kvorum.node.runtime.driver import EngineClient
 from kvorum.node.runtime.request_counts import CallStats
@@ -163,6 +166,26 @@ class StrongBlocks:
         """Delete blocks; return 1 for each that existed, else 0."""
         entry, left_s = self.entry(record), self.left_s(context)
         return await self._host.tier.delete(entry, request.blocks, left_s, request.write_id)
+
+    async def erase(
+        self, records: Sequence[NamespaceRecord], tag: int, context: Context
+    ) -> dict[str, int]:
+        """Delete the blocks that a tag covers; return how many, by the namespaces that had any."""
+        entries = {entry.number: entry for entry in map(self.entry, records)}
+        if not entries:
+            return {}
+        tier = self._host.tier
+        await tier.prepare_read(common_pb2.READ_CONSISTENCY_LINEARIZABLE, self.left_s(context))
+        found = defaultdict[int, list[common_pb2.BlockRef]](list)
+        async for number, block in blocks_with(tier.context, entries, tag):
+            found[number].append(block)
+        counts = Counter[str]()
+        for number, blocks in found.items():
+            entry = entries[number]
+            for first in range(0, len(blocks), limits.BATCH_ITEMS_MAX):
+                some = blocks[first : first + limits.BATCH_ITEMS_MAX]
+                counts[entry.name] += sum(await tier.delete(entry, some, self.left_s(context)))
+        return counts
 
     async def resolve(
         self, request: cache_pb2.ResolveWriteRequest, record: NamespaceRecord, context: Context

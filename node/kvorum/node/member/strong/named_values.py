@@ -48,8 +48,9 @@ from kvorum.node.member.strong.context import StrongContext
 from kvorum.node.member.strong.fanout import Fanout, PayloadChunk
 from kvorum.node.member.strong.get import PayloadReader
 from kvorum.node.member.strong.manifest_ops import batch_error, submit, write_of
+from kvorum.node.member.strong.owned_blocks import new_write_id
 from kvorum.node.member.strong.payload import Payload, PayloadId
-from kvorum.node.member.strong.put import STAGE_MS, is_refusal, new_write_id
+from kvorum.node.member.strong.put import STAGE_MS, is_refusal
 from kvorum.node.member.strong.quotas import StrongQuotas
 
 _FRAME_BYTES: Final = limits.FRAME_BYTES

@@ -9,7 +9,6 @@ and one manifest, so they become visible together. The call that brings the last
 
 from __future__ import annotations
 
-import os
 import time
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
@@ -38,12 +37,14 @@ from kvorum.core.errors import (
     UnavailableError,
 )
 from kvorum.core.limits import KEY_BYTES
+from kvorum.core.owners import split_writer
 from kvorum.core.write_id import is_write_id
 from kvorum.node.control.rpc.proto_conversion import not_owned
 from kvorum.node.ipc.forwarded_put import ForwardedPut
 from kvorum.node.member.strong import manifest_ops
 from kvorum.node.member.strong.context import StrongContext
 from kvorum.node.member.strong.fanout import Fanout, PayloadChunk
+from kvorum.node.member.strong.owned_blocks import group_of, new_write_id
 from kvorum.node.member.strong.payload import Payload, PayloadId, block_digest
 from kvorum.node.member.strong.quotas import StrongQuotas
 from kvorum.v1 import cache_pb2
@@ -139,7 +140,8 @@ class PartGroups:
                     limit=f"{GROUPS_MAX} blocks",
                 )
             self._groups.pop(key, None)
-            group = PartGroup(new_write_id(), deadline_ms, self._now_s() + GROUP_S)
+            write_id = new_write_id(split_writer(key.writer)[1])
+            group = PartGroup(write_id, deadline_ms, self._now_s() + GROUP_S)
             self._groups[key] = group
         group.begun.add(part)
         return group
@@ -168,11 +170,6 @@ def is_refusal(result: object) -> bool:
     """Return whether a write with this result was not applied and never will be."""
     is_error = isinstance(result, KvorumError)
     return is_error and not isinstance(result, OutcomeUnknownError | InternalError)
-
-
-def new_write_id() -> bytes:
-    """Return a unique write ID."""
-    return os.urandom(WRITE_ID_BYTES)
 
 
 @dataclass(frozen=True, slots=True)
@@ -220,6 +217,7 @@ class StrongPut:
         self._room_bytes = quotas.room_bytes(entry)
         self._entry = entry
         self._opening = opening
+        _, self._owner = split_writer(opening.writer)
         self._end = end
         self._epoch = self._machine.ownership.epoch
         self._deadline_ms = context.group.now_ms + STAGE_MS
@@ -268,7 +266,7 @@ class StrongPut:
         except KvorumError as error:
             self.results[index] = error
             return
-        write_id = new_write_id() if group is None else group.write_id
+        write_id = new_write_id(self._owner) if group is None else group.write_id
         payload = Payload(
             PayloadId(write_id, item.part),
             item.parts,
@@ -400,7 +398,7 @@ class StrongPut:
             zones=zones,
             slot=item.block.slot,
             generation=self._entry.generation,
-            group=0,
+            group=group_of(self._owner),
             write_id=staging.payload.id.write_id,
         )
 

@@ -13,10 +13,11 @@ Lifetime = Callable[[ReplicaBlock], int]
 
 
 class ColdName(NamedTuple):
-    """Name of a block in a store."""
+    """Name of a block in a store, or with `mark` of the empty value that files it under a tag."""
 
     namespace: NamespaceId
     key: bytes
+    mark: str = ""
 
 
 class ColdValue(NamedTuple):
@@ -53,7 +54,11 @@ class ColdStore(Protocol):
         ...
 
     def names(self, namespace: NamespaceId) -> AsyncIterator[ColdName]:
-        """Yield a namespace's block names in any order; may raise `ColdStoreError`."""
+        """Yield a namespace's blocks and marks in any order; may raise `ColdStoreError`."""
+        ...
+
+    def marks(self, namespace: NamespaceId, tag: int) -> AsyncIterator[ColdName]:
+        """Yield the marks of the blocks that the erasure of a tag covers; raises likewise."""
         ...
 
     async def close(self) -> None:

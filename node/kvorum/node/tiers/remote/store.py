@@ -9,15 +9,18 @@ from __future__ import annotations
 
 import asyncio
 import math
+import re
 import struct
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from functools import partial
 from typing import Final, Protocol, TypeVar
 
 from google.protobuf.message import DecodeError
 
 from kvorum.core import limits
 from kvorum.core.errors import ChecksumError, DeadlineError, InvalidArgumentError, KvorumError
+from kvorum.core.owners import CONVERSATION_MASK, unpack_owner
 from kvorum.core.pacing.backoff import Backoff
 from kvorum.core.pacing.circuit_breaker import CircuitBreaker
 from kvorum.node.engine.events.base import NamespaceId, ReplicaBlock
@@ -32,13 +35,21 @@ ENVELOPE_BYTES_MAX: Final = 256 << 20
 """Largest envelope that is written or read."""
 
 _VERSION: Final = 1
+_NAME: Final = re.compile(r"(o-[0-9a-f]{12}/[0-9a-f]{4}/)?((?:[0-9a-f]{2})+)")
+_MARK_MARGIN_MS: Final = 600_000
+"""A mark outlasts its block, whose upload ends later."""
 T = TypeVar("T")
 U = TypeVar("U")
 
 
 def path_of(name: ColdName) -> str:
     """Return a block's path in the store."""
-    return f"{prefix_of(name.namespace)}/{name.key.hex()}"
+    return f"{prefix_of(name.namespace)}/{name.mark}{name.key.hex()}"
+
+
+def _mark_of(tag: int) -> str:
+    """The conversation is a directory of its own, so that either tag of a user is one listing."""
+    return f"o-{tag >> 16:012x}/{tag & CONVERSATION_MASK:04x}/"
 
 
 def prefix_of(namespace: NamespaceId) -> str:
@@ -86,6 +97,7 @@ def pack_envelope(value: ColdValue) -> bytes:
         header_crc32c=_header_crc32c(block),
         payload=b"".join(value.parts),
         created=block.created,
+        owner=block.owner,
     )
     return envelope.SerializeToString()
 
@@ -117,6 +129,7 @@ def parse_envelope(name: ColdName, data: bytes) -> ColdValue:
         frame_crc32c=tuple(tuple(part.frame_crc32c) for part in envelope.parts),
         codecs=codecs if any(codecs) else (),
         created=envelope.created,
+        owner=envelope.owner,
     )
     if ColdName(block.namespace, block.key) != name:
         raise ChecksumError("envelope belongs to another block", field="cold_store")
@@ -211,6 +224,11 @@ class RemoteStore:
         async def put_one(value: ColdValue) -> None:
             data = await asyncio.to_thread(pack_envelope, value)
             ttl_ms = self._lifetime_ms(value.block) if self._lifetime_ms else 0
+            # The marks come first, so that an erasure finds every block.
+            for tag in filter(None, unpack_owner(value.block.owner)):
+                path = path_of(value.name._replace(mark=_mark_of(tag)))
+                mark_ms = ttl_ms + _MARK_MARGIN_MS if ttl_ms else 0
+                await self._call("put", partial(self._backend.put, path, b"", mark_ms))
             await self._call("put", lambda: self._backend.put(path_of(value.name), data, ttl_ms))
 
         return await self._each("put", put_one, values, timeout_s)
@@ -234,20 +252,24 @@ class RemoteStore:
 
         return await self._each("delete", delete_one, names, timeout_s)
 
-    async def names(self, namespace: NamespaceId) -> AsyncIterator[ColdName]:
-        """See `ColdStore`. Foreign paths are skipped."""
-        directory = prefix_of(namespace)
-        paths = self._backend.paths(directory)
+    def names(self, namespace: NamespaceId) -> AsyncIterator[ColdName]:
+        """See `ColdStore`."""
+        return self._list(namespace, "")
+
+    def marks(self, namespace: NamespaceId, tag: int) -> AsyncIterator[ColdName]:
+        """See `ColdStore`."""
+        return self._list(namespace, _mark_of(tag).removesuffix("0000/"))
+
+    async def _list(self, namespace: NamespaceId, start: str) -> AsyncIterator[ColdName]:
+        """Yield the names in a directory of a namespace. Foreign paths are skipped."""
+        prefix = f"{prefix_of(namespace)}/"
+        paths = self._backend.paths(f"{prefix}{start}".rstrip("/"))
         while True:
             path = await self._call("list", lambda: anext(paths, None), attempts_max=1)
             if path is None:
                 return
-            try:
-                key = bytes.fromhex(path.removeprefix(f"{directory}/"))
-            except ValueError:
-                continue
-            if path == path_of(ColdName(namespace, key)):
-                yield ColdName(namespace, key)
+            if path.startswith(prefix) and (match := _NAME.fullmatch(path, len(prefix))):
+                yield ColdName(namespace, bytes.fromhex(match[2]), match[1] or "")
 
     async def close(self) -> None:
         """See `ColdStore`."""

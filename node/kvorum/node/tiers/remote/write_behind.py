@@ -22,6 +22,7 @@ from pathlib import Path
 from typing import Final
 
 from kvorum.core.errors import ChecksumError, KvorumError
+from kvorum.core.owners import tags_of
 from kvorum.node.engine.events.base import NamespaceId, Outcome, ReplicaBlock
 from kvorum.node.engine.events.blocks import AbortReplica, BeginReplica, CommitReplica, ReplicaGrant
 from kvorum.node.runtime.driver import Driver
@@ -130,6 +131,25 @@ class RemoteTier:
         if len(self._deletes) > self._settings.deletes_max:
             self._purge_busiest()
         self._wake.set()
+
+    async def erase(self, namespace: NamespaceId, tag: int) -> None:
+        """Delete the blocks that the erasure of a tag covers; raises `KvorumError`."""
+        for name, (_, block, _) in list(self._puts.items()):  # some may be on their way
+            if name.namespace == namespace and tag in tags_of(block.owner):
+                self.delete_soon(namespace, name.key)
+        marks: list[ColdName] = []
+        async for mark in self._store.marks(namespace, tag):
+            marks.append(mark)
+            if len(marks) == self._settings.batch_items_max:
+                await self._delete_marked(marks)
+                marks = []
+        await self._delete_marked(marks)
+
+    async def _delete_marked(self, marks: Sequence[ColdName]) -> None:
+        """The marks go last, so that a repeated erasure finds what this one has left."""
+        for names in ([mark._replace(mark="") for mark in marks], marks):
+            if error := next(filter(None, await self._delete(names)), None):
+                raise error
 
     def _purge_busiest(self) -> None:
         """Replace the deletes of the namespace that has the most with a purge."""
@@ -335,7 +355,7 @@ class RemoteTier:
                 await self._take(name, answer)
             elif isinstance(answer, ChecksumError):
                 self.counters.corrupt += 1
-                self.delete_soon(*name)  # a retry would fail again
+                self.delete_soon(name.namespace, name.key)  # a retry would fail again
             else:
                 self.counters.recall_misses += 1
                 if answer is None:  # cache only confirmed absence, not errors

@@ -21,6 +21,7 @@ from kvorum.node.engine.clock import COUNTER_BITS
 from kvorum.node.engine.events.base import RUN_KEYS_MAX, NamespaceId, host_leases_ms
 from kvorum.node.engine.events.blocks import ApplyTombstone, DropOverwritten
 from kvorum.node.engine.events.cluster import DropSuspects
+from kvorum.node.ipc.change_messages import EraseOwner
 from kvorum.node.member.context import ServiceContext
 from kvorum.node.runtime.process import wait_for_event
 from kvorum.placement.hosts.changes import Action, Follower, HostChange
@@ -110,6 +111,10 @@ class LogFollower:
                     await self._wait_for_deletes()
                 for change in run:
                     await self._discard(change, is_lagging=is_lagging)
+            elif action is Action.ERASE:
+                for change in run:
+                    name = NamespaceId(*change.name)
+                    await self._node.driver.apply(EraseOwner(name, change.tag, change.clock))
             else:
                 await self._apply(action, list(run))
         self._state.advance(poll, page)
@@ -118,7 +123,7 @@ class LogFollower:
         return page.more
 
     def _is_relevant(self, change: HostChange) -> bool:
-        if change.action is Action.DISCARD:
+        if change.action in (Action.DISCARD, Action.ERASE):
             return True
         return change.action in (Action.DELETE, Action.OVERWRITE) and self._node.owns(change.slot)
 

@@ -230,6 +230,8 @@ class HostStream:
         poll = Poll(position_of(request), request.has_lapsed)
         lease_request = LeaseRequest(_roster_entry(entry), poll, request.revision, received_s)
         page = await self._node.host_log.read(lease_request)
+        if page is not None and not entry.report.keeps_owners:  # it has no block to erase
+            page = page._replace(changes=[x for x in page.changes if x.action is not Action.ERASE])
         response.page.CopyFrom(page_message(page))
 
     def _add_control(

@@ -6,6 +6,7 @@ Numbers are little-endian. A record header consists of:
     names    fingerprint digest, key, parent (64 bytes each), tenant, name (UTF-8)
     parts    for each: codec, whether its frames have one size, frame count, sizes, CRC-32Cs
     recoded  only with that flag, for each part: size and CRC-32C of its compressed payload
+    owner    only in version 3, which only blocks with an owner have: 16 bytes
     check    CRC-32C of the preceding bytes
 The payload follows directly if both fit in one granule. Otherwise each part starts on a granule, so
 that direct I/O needs no copy.
@@ -28,6 +29,7 @@ from numpy.typing import NDArray
 from kvorum.core import limits
 from kvorum.core.checksum import crc32c
 from kvorum.core.errors import ChecksumError, TooLargeError
+from kvorum.core.owners import OWNER_BYTES
 from kvorum.node.engine.events.base import NamespaceId, ReplicaBlock
 from kvorum.node.engine.events.tiers import ColdRows
 from kvorum.node.tiers.settings import GRANULE_BYTES
@@ -37,6 +39,8 @@ HEADER_BYTES_MAX: Final = 1 << 20
 
 MAGIC: Final = b"KVC1"
 VERSION: Final = 2
+_OWNED_VERSION: Final = 3
+_OWNER_BYTES: Final = {VERSION: 0, _OWNED_VERSION: OWNER_BYTES}
 _OVERWRITE: Final = 1
 _RECODED: Final = 2
 FIXED: Final = struct.Struct("<4sHHIIQQQQQIIHHHH")
@@ -113,10 +117,12 @@ def pack_record(
     block: ReplicaBlock, sequence: int, recoded: tuple[int, ...] = ()
 ) -> tuple[Record, bytes]:
     """Return a block's record and packed header; raise `TooLargeError` for too many frames."""
-    layout = _layout(block.namespace, block.frame_sizes, block.codecs, recoded[::2])
+    layout = _layout(
+        block.namespace, block.frame_sizes, block.codecs, recoded[::2], len(block.owner)
+    )
     fixed = FIXED.pack(
         MAGIC,
-        VERSION,
+        _OWNED_VERSION if block.owner else VERSION,
         (_OVERWRITE if block.overwrite else 0) | (_RECODED if recoded else 0),
         layout.header_bytes,
         layout.granules,
@@ -134,6 +140,7 @@ def pack_record(
         fields += head, packer.pack(*checksums)
     if recoded:
         fields.append(struct.pack(f"<{len(recoded)}I", *recoded))
+    fields.append(block.owner)
     body = b"".join(fields)
     header = body + _U32.pack(crc32c(body))
     return Record(sequence, block, layout.header_bytes, layout.granules, recoded), header
@@ -160,10 +167,11 @@ def _layout(
     frame_sizes: tuple[tuple[int, ...], ...],
     codecs: tuple[int, ...],
     recoded_bytes: tuple[int, ...],
+    owner_bytes: int,
 ) -> _Layout:
     tenant, name = namespace.tenant.encode(), namespace.name.encode()
     parts = tuple(map(_part_layout, frame_sizes, codecs or repeat(0)))
-    header_bytes = _NAMES_AT + len(tenant) + len(name)
+    header_bytes = _NAMES_AT + len(tenant) + len(name) + owner_bytes
     header_bytes += sum(len(head) + packer.size for head, packer in parts)
     header_bytes += _U32.size * (2 * len(recoded_bytes) + 1)
     if header_bytes > HEADER_BYTES_MAX:
@@ -211,7 +219,7 @@ def header_length(data: memoryview) -> int:
     header_bytes = int.from_bytes(data[8:12], "little")
     if (
         magic != MAGIC
-        or version != VERSION
+        or version not in _OWNER_BYTES
         or not _HEADER_BYTES_MIN <= header_bytes <= HEADER_BYTES_MAX
     ):
         raise ChecksumError(
@@ -320,7 +328,7 @@ def rows_of(records: Iterable[tuple[int, Record]]) -> list[IndexRows]:
         groups.setdefault(name, []).append(
             (start, record.granules, block.key, block.parent, block.index, block.slot, block.group,
              block.clock, block.stored_ms, block.overwrite, block.frame_sizes, sums, codecs,
-             record.sequence, record.recoded)
+             record.sequence, record.recoded, block.owner)
         )  # fmt: skip
     return found + _flush_groups(groups)
 
@@ -333,7 +341,7 @@ def _read_uniform(index: bytes) -> list[IndexRows]:
     if not index:  # a segment without records
         return []
     head = FIXED.unpack_from(index, _U32.size)
-    _, _, flags, header_bytes, *_, tenant_bytes, name_bytes, _ = head
+    _, version, flags, header_bytes, *_, tenant_bytes, name_bytes, _ = head
     stride, names_end = _U32.size + header_bytes, _NAMES_AT + tenant_bytes + name_bytes
     if stride < _U32.size + names_end + PART.size + _U32.size or len(index) % stride:
         return []
@@ -342,7 +350,8 @@ def _read_uniform(index: bytes) -> list[IndexRows]:
     codec, uniform, frames = PART.unpack_from(index, part_at)
     sums_at = part_at + PART.size + _U32.size
     recoded_at, recoded_bytes = sums_at + 4 * frames, 2 * _U32.size if flags & _RECODED else 0
-    if head[12] != 1 or uniform != 1 or recoded_at + recoded_bytes + _U32.size != stride:
+    owner_at, owner_bytes = recoded_at + recoded_bytes, _OWNER_BYTES.get(version, 0)
+    if head[12] != 1 or uniform != 1 or owner_at + owner_bytes + _U32.size != stride:
         return []
     if not all(_rows_equal(table[:, start:end]) for start, end in _shared_ranges(part_at, sums_at)):
         return []
@@ -362,6 +371,7 @@ def _read_uniform(index: bytes) -> list[IndexRows]:
         [(codec,)] * count,
         fixed["sequence"].tolist(),
         list(map(tuple, recoded)),
+        _row_bytes(table[:, owner_at : -_U32.size]) if owner_bytes else [b""] * count,
     ]
     rows = ColdRows(*shared.rows[:3], *columns)
     return _split(IndexRows(starts, fixed["granules"].tolist(), rows))
@@ -411,7 +421,7 @@ def _read(index: bytes) -> list[IndexRows]:
         (magic, version, flags, header_bytes, granules, sequence, group, clock, stored_ms,
          created, place, slot, parts, tenant_bytes, name_bytes, _,
          ) = FIXED.unpack_from(index, at)  # fmt: skip
-        if magic != MAGIC or version != VERSION or header_bytes < _NAMES_AT or not parts:
+        if magic != MAGIC or version not in _OWNER_BYTES or header_bytes < _NAMES_AT or not parts:
             raise ChecksumError(f"invalid segment index entry at byte {at}", field="cold_dir")
         key_at, end = at + FIXED.size + _KEY, at + _NAMES_AT + tenant_bytes + name_bytes
         name_data = index[at + _NAMES_AT : end]
@@ -422,18 +432,20 @@ def _read(index: bytes) -> list[IndexRows]:
             )
             names[name_data, tenant_bytes] = namespace
         of = (namespace, index[key_at - _KEY : key_at], created)
-        recoded = _read_recoded(index, at + header_bytes, parts) if flags & _RECODED else ()
+        check_at = at + header_bytes - _U32.size
+        owner_at = check_at - _OWNER_BYTES[version]
+        recoded = _read_recoded(index, owner_at, parts) if flags & _RECODED else ()
         groups.setdefault(of, []).append(
             (start, granules, index[key_at : key_at + _KEY], index[key_at + _KEY : at + _NAMES_AT],
              place, slot, group, clock, stored_ms, bool(flags & 1),
-             *shapes.parts(index, end, parts), sequence, recoded)
+             *shapes.parts(index, end, parts), sequence, recoded, index[owner_at:check_at])
         )  # fmt: skip
         at += header_bytes
     return found + _flush_groups(groups)
 
 
-def _read_recoded(index: bytes, header_end: int, parts: int) -> tuple[int, ...]:
-    return struct.unpack_from(f"<{2 * parts}I", index, header_end - (2 * parts + 1) * _U32.size)
+def _read_recoded(index: bytes, end: int, parts: int) -> tuple[int, ...]:
+    return struct.unpack_from(f"<{2 * parts}I", index, end - 2 * parts * _U32.size)
 
 
 def _flush_groups(groups: dict[tuple[Any, ...], list[tuple[Any, ...]]]) -> list[IndexRows]:
