@@ -126,6 +126,31 @@ def test_a_pin_keeps_what_later_requests_load(kvorum, server):
     assert kvorum("explain", url, request, code=3)["tokens_found"] == 0
 
 
+@direct_route
+def test_a_requests_turns_are_pinned_only_on_demand(kvorum, server):
+    """An agent's request ends in a tool's result, so no last user message marks its turns."""
+    body = chat(kv_transfer_params={"kvorum": {"user": "dora"}})
+    body["messages"].append({"role": "tool", "content": "Dora owes the shop money. " * 20})
+    flags = f"--url={server.url}", f"--request={saved(body)}"
+    server.run(body)
+    system = kvorum("pin", *flags)
+    kvorum("erase", "--user=dora")
+    assert kvorum("explain", *flags, code=3)["tokens_found"] == system["tokens"] == 512
+
+    whole = kvorum("pin", *flags, "--with-turns")
+    assert whole["tokens"] == 1024
+    for pin in (whole, system):
+        assert [one["name"] for one in kvorum("unpin", *flags)["unpinned"]] == [pin["name"]]
+
+
+@direct_route
+def test_a_request_that_does_not_mark_its_turns_is_refused(kvorum, server):
+    for body in ({"prompt": SYSTEM}, chat(documents=[{"text": "Dora's contract"}])):
+        error = kvorum("pin", f"--url={server.url}", f"--request={saved(body)}", code=2)["error"]
+        assert "--with-turns" in error["hint"]
+    assert not server.paths
+
+
 @tier_route
 def test_explain_says_that_only_the_window_is_missing(kvorum, server):
     body, side = chat(), server.engine.side
@@ -163,7 +188,7 @@ def test_pins_lists_owners_and_unpin_ends_only_one(kvorum, server):
 def test_a_conversation_also_keeps_the_window_of_its_system_prompt(kvorum, server):
     body = chat("An example. " * 30)
     body["messages"] += [{"role": "assistant", "content": "Yes."}, body["messages"][-1]]
-    pin = kvorum("pin", f"--url={server.url}", f"--request={saved(body)}", "--ttl=1m")
+    pin = kvorum("pin", f"--url={server.url}", f"--request={saved(body)}", "--with-turns")
     remove_blocks(server, body)
     assert server.run(chat("Other")) == 544
     assert server.run(body) == pin["tokens"] > 900

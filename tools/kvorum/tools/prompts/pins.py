@@ -114,7 +114,7 @@ def pin(
             limit=f"this model is cached in steps of {keys.step_tokens} tokens",
             hint=""
             if prompt.tokens or prompt.is_text
-            else "a request's last user message is not part of it",
+            else "only --with-turns adds a request's turns, up to a last one from the user",
         )
     blocks: dict[bytes, None] = {}
     for prefix in prefixes:

@@ -44,6 +44,12 @@ class Prompt:
         """Whether it has messages or text."""
         return self.request.messages is not None or self.request.prompt is not None
 
+    def without_turns(self) -> Prompt:
+        """See `SavedRequest.without_turns`. Text and token ids are the operator's own choice."""
+        if self.is_text or not self.has_request:
+            return self
+        return replace(self, request=self.request.without_turns())
+
     def digest(self) -> str:
         """Identify what `prefixes` returns, in a way that outlasts a change of the template."""
         request = self.request

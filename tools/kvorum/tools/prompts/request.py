@@ -96,6 +96,21 @@ class SavedRequest(msgspec.Struct, frozen=True, omit_defaults=True):
         body: Json = msgspec.to_builtins(self)
         return body
 
+    def without_turns(self) -> SavedRequest:
+        """Return it with only the tools and the system prompt, which are no customer's data.
+
+        Raises:
+            UsageError: the request does not show where a customer's data starts.
+        """
+        if self.messages is None or self.documents:
+            part = "prompt" if self.messages is None else "documents"
+            raise UsageError(
+                f"the request's {part} may be a customer's data, which a pin keeps from erasure",
+                field="--request",
+                hint="pass --with-turns if all of it is shared, or the shared text in --text",
+            )
+        return replace(self, messages=[*_system(self.messages), {"role": "user", "content": ""}])
+
     def probes(self, *, is_text: bool) -> list[tuple[SavedRequest, SavedRequest]]:
         """Return the probes of the system prompt, and of all before a last user message.
 
@@ -113,9 +128,13 @@ class SavedRequest(msgspec.Struct, frozen=True, omit_defaults=True):
             )
 
         shared = self.messages[:-1] if self.messages[-1].get("role") == "user" else self.messages
-        system = list(takewhile(lambda one: one.get("role") in ("system", "developer"), shared))
+        system = _system(shared)
         pairs = []
         for first in [shared] if system == shared else [system, shared]:
             second = [x | {"content": x["content"].rstrip()} for x in first] if is_text else first
             pairs.append((probe(first, _QUESTIONS[0]), probe(second, _QUESTIONS[1])))
         return pairs
+
+
+def _system(messages: list[Json]) -> list[Json]:
+    return list(takewhile(lambda one: one.get("role") in ("system", "developer"), messages))

@@ -27,6 +27,12 @@ _TTL_S_MAX: Final = 10 * 365 * 86_400
 @click.command("pin")
 @prompt_options
 @click.option(
+    "--with-turns",
+    is_flag=True,
+    help="Also pin the request's messages before a last one from the user, its documents, or the "
+    "prompt of a completion. No erasure of a user removes them.",
+)
+@click.option(
     "--name",
     type=_NAME,
     help="It replaces the owner's earlier pin of this name. By default, the name is that of the "
@@ -54,6 +60,7 @@ _TTL_S_MAX: Final = 10 * 365 * 86_400
 def command(  # noqa: PLR0913  # one for each flag
     *,
     prompt: Prompt,
+    with_turns: bool,
     name: str | None,
     owner: str,
     ttl_s: float | None,
@@ -63,13 +70,17 @@ def command(  # noqa: PLR0913  # one for each flag
 ) -> None:
     """Protect the KV of a system prompt, or of another prefix, from eviction.
 
-    Of a chat request, it pins the tools and all messages before a last one from the user. The
-    server at --url runs a few requests of one token, which find the prefix and store its KV.
+    Of a chat request, it pins the tools and the leading system messages. The server at --url runs
+    a few requests of one token, which find the prefix and store its KV.
     """
     if prompt.has_request:
         prompt.require_server()
     elif prompt.tokens is None:
         raise UsageError("the prefix is missing", field="--request", limit=SOURCES)
+    whole = prompt
+    if not with_turns:
+        prompt = prompt.without_turns()
+    omits_turns = prompt.digest() != whole.digest()
     name = name or pins.default_name(prompt)
     prompt = prompt.resolved(connection)
     with prompt.keys(connection) as keys, pins.open_store(connection, store) as opened:
@@ -79,4 +90,8 @@ def command(  # noqa: PLR0913  # one for each flag
     size = f"{format_size(pin.size.size_bytes)} in {format_count(pin.size.blocks, 'block')}"
     text = f"pinned {name}: {tokens} tokens, {size}{single_copy_text(pin.size)}"
     report = pin_report(pin) | {"tokens": tokens}
-    print_result(as_json, report, f"{text}; it ends at {report['ends']}" if ttl_s else text)
+    if omits_turns:
+        text += "; without the request's turns, which need --with-turns"
+    if ttl_s:
+        text += f"; it ends at {report['ends']}"
+    print_result(as_json, report, text)

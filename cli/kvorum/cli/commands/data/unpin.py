@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import contextlib
+
 import click
 
 from kvorum.cli.commands.data.pins import pin_report, store_option
@@ -9,6 +11,7 @@ from kvorum.cli.commands.data.prompt_options import prompt_options, require_name
 from kvorum.cli.options import acting_options, common_options, connection_options
 from kvorum.cli.output import print_result
 from kvorum.tools.connection import ConnectionOptions
+from kvorum.tools.errors import UsageError
 from kvorum.tools.prompts.pins import list_pins, unpin
 from kvorum.tools.prompts.prompt import Prompt
 
@@ -36,15 +39,19 @@ def command(
     models have such a pin.
     """
     require_name_or_prompt(name, prompt)
-    suffix = f"-{prompt.digest()}"
+    whole = without_turns = f"-{prompt.digest()}"
+    with contextlib.suppress(UsageError):  # such a request is only ever pinned whole
+        without_turns = f"-{prompt.without_turns().digest()}"
 
     def is_selected(its_owner: str, its_name: str) -> bool:
-        is_named = its_name.endswith(suffix) if name is None else its_name == name
+        is_named = its_name.endswith((whole, without_turns)) if name is None else its_name == name
         return is_named and owner in (None, its_owner)
 
     if prompt.namespace or prompt.server:
         prompt = prompt.resolved(connection)
     pins = list_pins(connection, prompt.namespace, store, is_selected)
+    # If the request was pinned with its turns, the pin of its system prompt is another one.
+    pins = [pin for pin in pins if pin.name.endswith(whole)] or pins
     unpin(connection, pins)
     text = "\n".join(f"unpinned {pin.name} of {pin.owner}" for pin in pins)
     print_result(as_json, {"unpinned": [pin_report(pin) for pin in pins]}, text)
