@@ -9,11 +9,12 @@ import pytest
 from kvorum.cli import LocalCluster, LocalSettings
 from kvorum.cli.main import run
 from kvorum.client import prompts
+from kvorum.client.api.named import AsyncNamedValues
 from kvorum.client.engines.shared import request_filing
 from kvorum.client.lowlevel.chains import ChainOps
 from kvorum.client.prompts import saves
 from kvorum.client.prompts.saves import SaveIndex
-from kvorum.core.errors import UnavailableError
+from kvorum.core.errors import ArenaFullError, UnavailableError
 from tests.integration.support.settling import eventually
 from tests.integration.vllm import both_routes
 from tests.integration.vllm.direct_engine import tokens
@@ -276,6 +277,42 @@ def test_engines_merge_records_into_segments_that_are_erasable(start, store, mon
         assert stored(engine, chat(user)) == HIT
         prompts.delete_user(store, user)
     assert [present(engine, chat(user)) for user in users] == [0] * 5
+
+
+@direct_route
+def test_one_call_erases_a_user_in_stores_of_every_name(start, shared_cluster, erase):
+    engine = start()
+    with prompts.PromptStore(shared_cluster.endpoints, name="shop.eu", timeout_s=20) as shop:
+        index = prompts.ConversationIndex(prompts.PinnedPrefixes(shop, engine.side.client))
+        address = prompts.ToolCache(shop).cached(600, name="address", user="x")(lambda x: x)
+        calls = {
+            "ann": lambda: prompts.delete_user(shop, "ann").values,
+            "bob": lambda: index.delete_user("bob").values,
+            "cy": lambda: erase("--user", "cy")[1]["values"],
+        }
+        for user, delete in calls.items():
+            engine.serve(chat(user), **named(user))
+            address(user)
+            assert (delete(), present(engine, chat(user))) == (1, 0)
+        engine.serve(chat(1), cache_salt="salt")
+        prompts.delete_salt(shop, "salt")
+        engine.serve(chat(2), **named("dee", conversation="trip"))
+        index.delete_conversation("dee", "trip")
+        assert (present(engine, chat(1), "salt"), present(engine, chat(2))) == (0, 0)
+
+
+@direct_route
+def test_the_command_works_on_a_full_disk_and_names_no_release(start, erase, monkeypatch):
+    engine = start()
+    engine.serve(chat("ann"), **named("ann"))
+
+    async def refuse(*_, **__):
+        raise ArenaFullError("the disk is almost full")
+
+    monkeypatch.setattr(AsyncNamedValues, "put", refuse)
+    code, result = erase("--user", "ann")
+    assert (code, present(engine, chat("ann"))) == (0, 0)
+    assert "0.7.0" not in str((result, erase("--user", "bob")))
 
 
 @pytest.mark.slow

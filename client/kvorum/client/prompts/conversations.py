@@ -12,14 +12,16 @@ from __future__ import annotations
 import time
 from bisect import bisect_left
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass
 from datetime import timedelta
 from typing import Final
 
 import msgspec
 
+from kvorum.client.api.sync import Client
 from kvorum.client.ops.calls import check_lease
+from kvorum.client.ops.pins.tables import STORE_DEFAULT
 from kvorum.client.prompts.erasure import Erasure, Owner, Tally
 from kvorum.client.prompts.pins import PinnedPrefixes
 from kvorum.client.prompts.records import Id, decode_record, hashed_name, short_name
@@ -29,7 +31,7 @@ from kvorum.client.prompts.tokenization import common_prefix
 from kvorum.client.prompts.users import delete_values
 from kvorum.client.types.results import Deletion, Hit
 from kvorum.core import limits
-from kvorum.core.errors import DrainingError, KvorumError, UnavailableError
+from kvorum.core.errors import ArenaFullError, DrainingError, KvorumError, UnavailableError
 from kvorum.core.extras import KeyExtras, check_extras
 from kvorum.core.lookups.miss_reason import MissReason
 from kvorum.core.tokens import Tokens
@@ -162,15 +164,17 @@ class ConversationIndex:
 
     def delete_user(self, user: Id) -> Deletion:
         """Do what `prompts.delete_user` does, also if this namespace is in another cluster."""
-        return _delete_user(self._store, user, self)
+        return _delete_everywhere(self._store, Owner(hashed_name(user, "user")), self._pins.client)
 
     def delete_conversation(self, user: Id, conversation: Id) -> Deletion:
         """Delete one conversation and the blocks that only it uses; raises like `delete_user`."""
         _owner(user, conversation)
         owner = Owner(hashed_name(user, "user"), hashed_name(conversation, "conversation"))
         tally = Tally()
-        with _erasing(self._store, owner, tally) as erasure:
-            self.erase(erasure, owner)
+        # Engines file under the default name. Other stores have their own conversation ids.
+        for name in {self._store.name} | {STORE_DEFAULT}.intersection(self._store.store_names()):
+            with self._store.with_name(name) as store, _erasing(store, owner, tally) as erasure:
+                ConversationIndex(PinnedPrefixes(store, self._pins.client)).erase(erasure, owner)
         return tally.result()
 
     def erase(self, erasure: Erasure, owner: Owner) -> None:
@@ -244,7 +248,7 @@ class ConversationIndex:
 
 
 def delete_user(store: PromptStore, user: Id) -> Deletion:
-    """Delete everything that was filed under a user, in all of the tenant's namespaces.
+    """Delete everything that was filed under a user, in all of the tenant's namespaces and stores.
 
     That is the user's conversations with the blocks that only they use, tool results, semantic
     entries and image features. If nothing is filed, the result's `recorded` and `values` are 0.
@@ -252,26 +256,29 @@ def delete_user(store: PromptStore, user: Id) -> Deletion:
     Raises:
         KvorumError: some data may remain; repeat the call.
     """
-    return _delete_user(store, user, None)
+    return _delete_everywhere(store, Owner(hashed_name(user, "user")), None)
 
 
 def delete_salt(store: PromptStore, cache_salt: str | bytes) -> Deletion:
-    """Delete the KV that was filed under a cache salt, with its pins, in all namespaces.
+    """Delete the KV that was filed under a cache salt, with its pins, in all namespaces and stores.
 
     Raises:
         KvorumError: some data may remain; repeat the call.
     """
-    owner, tally = Owner(salt=salt_name(cache_salt)), Tally()
-    _delete_blocks(store, owner, store.namespaces(), tally, None)
-    return tally.result()
+    return _delete_everywhere(store, Owner(salt=salt_name(cache_salt)), None)
 
 
-def _delete_user(store: PromptStore, user: Id, known: ConversationIndex | None) -> Deletion:
-    owner, tally = Owner(hashed_name(user, "user")), Tally()
-    namespaces, errors = store.namespaces(), list[KvorumError]()
-    with _continuing(errors):
-        tally.values = delete_values(store, user, namespaces, tally.unconfirmed)
-    _delete_blocks(store, owner, namespaces, tally, known)
+def _delete_everywhere(store: PromptStore, owner: Owner, known: Client | None) -> Deletion:
+    """Erase a user or a salt in each of the tenant's stores. Engines use the default one."""
+    tally, errors = Tally(), list[KvorumError]()
+    namespaces = store.namespaces()
+    for name in store.store_names():
+        with store.with_name(name) as named:
+            if owner.user:
+                with _continuing(errors):
+                    tally.values += delete_values(named, owner.user, namespaces, tally.unconfirmed)
+            with _continuing(errors):
+                _delete_blocks(named, owner, namespaces, tally, known)
     if errors:
         raise errors[0]
     return tally.result()
@@ -282,9 +289,9 @@ def _delete_blocks(
     owner: Owner,
     namespaces: Sequence[str],
     tally: Tally,
-    known: ConversationIndex | None,
+    known: Client | None,
 ) -> None:
-    """Erase an owner's KV in the namespace of `known`, and in those of the store's cluster."""
+    """Erase what one store has filed in the namespace of `known`, and in those of its cluster."""
     has_branches = bool(owner.user) and f"{store.name}.conversations" in namespaces
     if not (has_branches or f"{store.name}.saves" in namespaces):
         return
@@ -294,17 +301,18 @@ def _delete_blocks(
         prefix = f"u/{hashed_name(namespace, 'namespace')}/{_prefix(owner)}"
         return bool(table.list(prefix, limit=1))
 
+    def open_client(namespace: str) -> AbstractContextManager[Client]:
+        if known is not None and namespace == known.namespace:
+            return nullcontext(known)
+        return store.temporary_client(namespace)
+
     errors: list[KvorumError] = []
     with _erasing(store, owner, tally) as erasure:
         filed = erasure.namespaces()
-        if known is not None:
-            with _continuing(errors):
-                known.erase(erasure, owner)
-        for namespace in namespaces:
+        for namespace in dict.fromkeys([known.namespace, *namespaces] if known else namespaces):
             erasure.renew()
-            is_done = known is not None and namespace == known.namespace
-            if not is_done and (namespace in filed or (has_branches and has_branch(namespace))):
-                with _continuing(errors), store.temporary_client(namespace) as client:
+            if namespace in filed or (has_branches and has_branch(namespace)):
+                with _continuing(errors), open_client(namespace) as client:
                     ConversationIndex(PinnedPrefixes(store, client)).erase(erasure, owner)
     if errors:
         raise errors[0]
@@ -321,10 +329,10 @@ def _erasing(store: PromptStore, owner: Owner, tally: Tally) -> Iterator[Erasure
 
 @contextmanager
 def _continuing(errors: list[KvorumError]) -> Iterator[None]:
-    """Collect the error of a node that is down, so that the data on the others is still deleted."""
+    """Collect the error of a node that is down or full, so that the other data is still deleted."""
     try:
         yield
-    except (UnavailableError, DrainingError) as error:
+    except (UnavailableError, DrainingError, ArenaFullError) as error:
         errors.append(error)
 
 

@@ -12,6 +12,7 @@ that names no user shows nothing, because it may be the same user's. For a salt,
 
 from __future__ import annotations
 
+import contextlib
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -33,6 +34,7 @@ from kvorum.client.prompts.saves import (
     split_tags,
 )
 from kvorum.client.types.results import BlockStat, Deletion
+from kvorum.core.errors import ArenaFullError
 
 _WITNESSES_MAX: Final = 16
 """Records of other users that are read for one block."""
@@ -145,7 +147,9 @@ class Erasure:
             if records != part.records:
                 changed.append(part._replace(records=records))
         for first in range(0, len(changed), _REWRITES_MAX):
-            self._index.rewrite(changed[first : first + _REWRITES_MAX])
+            # A full disk refuses a record that does not shrink. The old one has all its blocks.
+            with contextlib.suppress(ArenaFullError):
+                self._index.rewrite(changed[first : first + _REWRITES_MAX])
             self._lock.renew()
         self._lock.renew()  # without it, a merge might have hidden a record
 

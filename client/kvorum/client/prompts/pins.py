@@ -37,6 +37,7 @@ class PinnedPrefixes:
 
     def __init__(self, store: PromptStore, client: Client) -> None:
         self.store = store
+        self.client = client
         self.chains = ChainOps(client)
         self._table = store.table(KIND, quota_bytes=QUOTA_BYTES)
         self._registry = PinRegistry(

@@ -36,6 +36,7 @@ from kvorum.client.prompts.records import decode_record
 from kvorum.client.prompts.store import PromptStore
 from kvorum.client.types.results import NamedEntry
 from kvorum.core.errors import (
+    ArenaFullError,
     InvalidArgumentError,
     KvorumError,
     OverloadedError,
@@ -340,12 +341,12 @@ class Lock:
         self._written_s = 0.0
 
     def acquire(self, wait_s: float) -> None:
-        """Wait for it. If it is free but does not fit in the tenant's quota, go on without it.
+        """Wait for it. If it is free but does not fit in a quota or on a disk, go on without it.
 
         Only its holders can make room, and `renew` tries again.
         """
         deadline_s = time.monotonic() + wait_s
-        with contextlib.suppress(QuotaError):
+        with contextlib.suppress(QuotaError, ArenaFullError):
             while not self._put(if_version=None):
                 if time.monotonic() >= deadline_s:
                     raise LockBusyError(

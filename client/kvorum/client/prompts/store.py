@@ -10,6 +10,7 @@ import threading
 import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -87,7 +88,8 @@ class PromptStore:
 
     Args:
         endpoints: as for `Client`, like `zone`, `token` and `tls`; None reads the environment.
-        name: prefix of the namespaces. Applications with different names share no record.
+        name: prefix of the namespaces. Stores with different names share no record, but an
+            erasure covers all of them.
         timeout_s: time limit of one read or write.
 
     Raises:
@@ -106,6 +108,9 @@ class PromptStore:
     ) -> None:
         self.name = check_name(name, "name")
         self._timeout_s = check_duration(timeout_s, "timeout_s")
+        self._renamed = partial(
+            PromptStore, endpoints, zone=zone, token=token, tls=tls, timeout_s=timeout_s
+        )
         self._open = partial(Client, endpoints, zone=zone, token=token, tls=tls)
         self._admin = partial(AsyncAdmin, endpoints, token=token, tls=tls)
         try:
@@ -186,6 +191,16 @@ class PromptStore:
     def namespaces(self) -> list[str]:
         """Internal: return the names of all the tenant's namespaces; raises `KvorumError`."""
         return [namespace.name for namespace in self._call_admin(AsyncAdmin.namespaces)]
+
+    def store_names(self) -> list[str]:
+        """Internal: return the names of all the tenant's stores; raises `KvorumError`."""
+        namespaces = self._call_admin(AsyncAdmin.namespaces)
+        tables = [one.name for one in namespaces if one.fingerprint == STORE_FINGERPRINT]
+        return sorted({name.rpartition(".")[0] for name in tables} - {""})
+
+    def with_name(self, name: str) -> AbstractContextManager[PromptStore]:
+        """Internal: return one of the tenant's stores. Leaving it does not close this one."""
+        return nullcontext(self) if name == self.name else self._renamed(name=name)
 
     def key_salt(self) -> bytes:
         """Internal: see `AsyncAdmin.key_salt`."""

@@ -12,7 +12,6 @@ from collections.abc import Collection
 from typing import Final
 
 from kvorum.client.prompts import tools
-from kvorum.client.prompts.records import hashed_name
 from kvorum.client.prompts.store import PromptStore, Table
 
 QUOTA_BYTES: Final = 16 << 20
@@ -28,10 +27,10 @@ def file_value(store: PromptStore, user: str, table: Table, name: str, ttl_s: fl
 
 
 def delete_values(
-    store: PromptStore, user: object, namespaces: Collection[str], unconfirmed: set[str]
+    store: PromptStore, user: str, namespaces: Collection[str], unconfirmed: set[str]
 ) -> int:
-    """Delete a user's values in the existing `namespaces`; see `BlockOps.delete`."""
-    prefix, deleted = hashed_name(user, "user") + "/", 0
+    """Delete a hashed `user`'s values in the existing `namespaces`; see `BlockOps.delete`."""
+    prefix, deleted = f"{user}/", 0
     if f"{store.name}.tools" in namespaces:
         results = store.table("tools", quota_bytes=tools.QUOTA_BYTES)
         deleted += results.delete_everywhere([x.name for x in results.list(prefix)], unconfirmed)

@@ -17,14 +17,13 @@ from kvorum.tools.errors import FileError, NotFoundError, UsageError
 from kvorum.tools.removals import confirm_removal, stopped_text
 
 _SALT_BYTES_MAX: Final = 4_096
-_UNRECORDED: Final = (
-    "If engines of 0.7.0 or earlier have used this cluster, their KV may remain: they recorded no "
-    "salt, and a user only with the option request_params and for seven days. Only "
-    "`kvorum namespace invalidate NAME` removes that, with all other KV of the model"
+_SCOPE: Final = (
+    "KV that was stored without a user or a salt belongs to no erasure; "
+    "`kvorum namespace invalidate NAME` removes it, with all other KV of the model"
 )
 _USER_HINT: Final = (
     "vLLM drops OpenAI's field user, so requests must name it in kv_transfer_params.kvorum.user; "
-    "also check --store and the tenant"
+    "also check the tenant"
 )
 
 
@@ -35,9 +34,7 @@ _USER_HINT: Final = (
     metavar="FILE",
     help='A file with the cache salt, or "-" for stdin. Line breaks at its end are ignored.',
 )
-@click.option(
-    "--store", default="prompts", show_default=True, help="Name of the application's PromptStore."
-)
+@click.option("--store", expose_value=False, help="Not needed: every PromptStore is erased.")
 @connection_options
 @acting_options
 @common_options
@@ -45,11 +42,10 @@ def command(
     *,
     user: str | None,
     cache_salt_file: str | None,
-    store: str,
     connection: ConnectionOptions,
     as_json: bool,
 ) -> None:
-    """Delete a user's KV and cached values, or all KV under a cache salt, in every namespace.
+    """Delete a user's KV and cached values, or all KV under a cache salt, in the whole tenant.
 
     KV that other users share or an operator has pinned stays. The command fails if nothing is
     recorded for the user or salt, or if a node may still serve it.
@@ -63,7 +59,6 @@ def command(
     salt = "" if cache_salt_file is None else _read_salt(cache_salt_file)
     with prompts.PromptStore(
         connection.endpoints,
-        name=store,
         zone=connection.zone,
         token=connection.token,
         tls=connection.tls(),
@@ -78,7 +73,7 @@ def command(
             found = f"all {done.kept} blocks of this user are shared"
         else:
             found = f"nothing is recorded for this {subject}"
-        error = NotFoundError(f"nothing was erased: {found}. {_UNRECORDED}")
+        error = NotFoundError(f"nothing was erased: {found}. {_SCOPE}")
         if salt != salt.strip():
             error.hint = "the salt in the file starts or ends with white space"
         elif user is not None and not done.kept:
@@ -93,10 +88,10 @@ def command(
         "recorded_blocks": done.recorded,
         "kept_blocks": done.kept,
         "stopped_hosts": stopped,
-        "note": _UNRECORDED,
+        "note": _SCOPE,
     }
     kept = f"; kept {done.kept} shared blocks" if done.kept else ""
-    print_result(as_json, value, f"{summary}{kept}{stopped_text(stopped)}\n{_UNRECORDED}")
+    print_result(as_json, value, f"{summary}{kept}{stopped_text(stopped)}")
 
 
 def _read_salt(file: str) -> str:
