@@ -169,6 +169,12 @@ def concealed(metadata: Iterable[tuple[str, str]]) -> tuple[tuple[str, str], ...
     return tuple(headers.items())
 
 
+def acting_tenant(metadata: Iterable[tuple[str, str]]) -> str | None:
+    """Return TENANT if the bearer token of gRPC metadata may be `TENANT@ADMIN_TOKEN`."""
+    token = dict(metadata).get("authorization", "").removeprefix("Bearer ")
+    return token.partition("@")[0] if "@" in token else None
+
+
 def effective(
     file: ClusterFile | RedactedFile, changed: Iterable[Credential] = ()
 ) -> dict[str, Credential]:

@@ -23,6 +23,7 @@ from kvorum.client.monitoring.stats import ClientStats
 from kvorum.client.transport.health import HealthTracker
 from kvorum.client.transport.rpc import ChannelPool, RpcClient
 from kvorum.core.errors import KvorumError
+from kvorum.placement.credentials import acting_tenant
 from kvorum.placement.topology import ClusterMap, Member
 from kvorum.tools.connection import ConnectionOptions, run_admin
 from kvorum.tools.doctor import machine, selftest, tls_rate, vllm_check, vllm_hosts
@@ -175,7 +176,7 @@ async def _check_cluster(
     connection: ConnectionOptions, tls: Tls | None, found: list[Finding]
 ) -> int:
     """Add the findings about the endpoints and all nodes; return the number of nodes."""
-    timeout_s, slots = connection.timeout_s, asyncio.Semaphore(_NODES_AT_ONCE)
+    timeout_s = connection.timeout_s
     seeds = await asyncio.gather(
         *(reach("endpoints", x, tls, timeout_s) for x in connection.endpoints)
     )
@@ -187,11 +188,6 @@ async def _check_cluster(
     hosts: list[HostInfo] = []
     health = HealthTracker(ClientSettings(), ClientStats())
     rpc = RpcClient(ChannelPool(tls, 1), health, call_metadata(connection.token), lambda _: None)
-
-    async def check(member: Member, *, is_edge: bool) -> list[Finding]:
-        async with slots:
-            return [one async for one in check_node(rpc, member, timeout_s, is_member=not is_edge)]
-
     try:
         discovery = MapDiscovery(connection.endpoints, rpc, timeout_s, loopback_only=tls is None)
         topology = await discovery.fetch_topology(None)
@@ -199,12 +195,17 @@ async def _check_cluster(
             discovery.validated_map(topology),
             discovery.validated_edges(topology.offload),
         )
-        nodes = (*cluster_map.members, *edges)
-        for of_node in await asyncio.gather(*(check(one, is_edge=one in edges) for one in nodes)):
-            found += of_node
+        found += await _check_nodes(rpc, cluster_map.members, timeout_s, are_members=True)
         with contextlib.suppress(KvorumError):  # `check_node` has reported it
             hosts = await list_hosts(rpc, discovery, timeout_s)
-        found += await check_hosts(rpc, hosts, timeout_s)
+        # Hosts and edges must not see the admin token, which the members refuse as a tenant's.
+        is_accepted = any((one.check, one.status) == ("token", "ok") for one in found)
+        if is_accepted and acting_tenant(rpc.metadata) is None:
+            found += await _check_nodes(rpc, edges, timeout_s, are_members=False)
+            found += await check_hosts(rpc, hosts, timeout_s)
+        elif hosts or edges:
+            remedy = "run it with a tenant's own token, which the members accept"
+            found.append(Finding("host nodes and edges", "warn", "not checked", remedy))
         found += await check_engines(rpc, cluster_map.shard_members(0), timeout_s)
         has_one_copy = await keeps_one_copy(rpc, cluster_map.shard_members(0), timeout_s)
     except KvorumError as error:
@@ -221,7 +222,19 @@ async def _check_cluster(
         found.append(Finding("zone", "ok", f"{connection.zone} has host nodes"))
     else:
         found.append(_zone(connection.zone, cluster_map, has_one_copy=has_one_copy))
-    return len(nodes)
+    return len(cluster_map.members) + len(edges)
+
+
+async def _check_nodes(
+    rpc: RpcClient, nodes: Sequence[Member], timeout_s: float, *, are_members: bool
+) -> list[Finding]:
+    slots = asyncio.Semaphore(_NODES_AT_ONCE)
+
+    async def check(node: Member) -> list[Finding]:
+        async with slots:
+            return [one async for one in check_node(rpc, node, timeout_s, is_member=are_members)]
+
+    return [one for of_node in await asyncio.gather(*map(check, nodes)) for one in of_node]
 
 
 def _zone(zone: str | None, cluster_map: ClusterMap, *, has_one_copy: bool) -> Finding:

@@ -107,7 +107,7 @@ async def explain(
             age_s=min((stat.age_s for stat in stats), default=None),
         )
     block = block_ids(meta, prompt, extras)[found]
-    if meta.home is not None:  # other hosts report only the blocks that they have
+    if meta.reads_hosts:  # other hosts report only the blocks that they have
         reason = stats[found].reason or MissReason.NEVER_STORED
         return Explanation(
             block_tokens=size,

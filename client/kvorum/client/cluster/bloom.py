@@ -75,7 +75,7 @@ class BloomFilterCache:
         """Return whether the filters rule out the prompt's first block, which must be full."""
         if not self.enabled or meta.strong:  # filters are stale by design
             return False
-        if meta.home is not None:  # no filter covers the other hosts
+        if meta.reads_hosts:  # no filter covers the other hosts
             return False
         if isinstance(tokens, OpaqueKeys | KnownKeys):  # the filters need token ids
             return False

@@ -41,6 +41,7 @@ from kvorum.core.errors import (
 )
 from kvorum.core.fingerprint import Fingerprint
 from kvorum.core.parsing.values import split_address
+from kvorum.placement.credentials import acting_tenant
 from kvorum.placement.edges import EDGES_MAX, Edge
 from kvorum.placement.topology import ClusterMap, Member
 from kvorum.system.channels import check_owner
@@ -349,7 +350,9 @@ class Bootstrap:
         self._check_placement(namespace, cluster_map)
         self._check_settings(namespace)
         home = None
-        if namespace.policy.on_hosts:
+        # A tenant's own token may contain "@" too, so the name before it must be the tenant's.
+        members_only = acting_tenant(self._rpc.metadata) == namespace.tenant
+        if namespace.policy.on_hosts and not members_only:
             members = cluster_map.shard_members(_CONTROL_SHARD)
             home = await self.homes.find(members, map_digest, known.home if known else None)
         else:
@@ -370,6 +373,8 @@ class Bootstrap:
             cluster_incarnation=incarnation,
             has_size_limit=bool(namespace.policy.ttl_ms or namespace.policy.quota_bytes),
             home=home,
+            members_only=members_only,
+            is_relayed=members_only and namespace.policy.on_hosts,
             idles_on_hosts=namespace.policy.on_hosts and namespace.policy.idle_ttl_ms > 0,
         )
 

@@ -670,7 +670,7 @@ class MetadataRefresher:
                 await self._install(self.meta)
 
     def _with_edges(self, meta: ClusterMetadata) -> ClusterMetadata:
-        uses_edges = not (meta.strong or meta.local or meta.home)
+        uses_edges = not (meta.strong or meta.local or meta.home or meta.members_only)
         listed = self._bootstrap.discovery.validated_edges(self._offload) if uses_edges else ()
         edges = {edge.name: edge for edge in listed if not meta.map.has_member(edge.name)}
         share = self._offload.share

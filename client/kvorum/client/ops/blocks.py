@@ -207,7 +207,7 @@ class BlockOps:
         removal, present = _Removal(), 0
         # A zone without the blocks also sends tombstones, which may reach their holder first.
         # With host nodes, the members have no blocks to count.
-        if not in_bulk and (meta.local or meta.home is not None):
+        if not in_bulk and (meta.local or meta.reads_hosts):
             present = await self._count_present(meta, blocks, deadline)
         block_results = await removal.send(
             meta,
@@ -322,7 +322,7 @@ class BlockOps:
         self, meta: ClusterMetadata, blocks: Sequence[BlockId], deadline: float
     ) -> int:
         removal, present = _Removal(), 0
-        if meta.home is not None:  # the members pass it on to all hosts
+        if meta.reads_hosts:  # the members pass it on to all hosts
             present = await self._count_present(meta, blocks, deadline)
         block_results = await removal.send(
             meta,

@@ -157,7 +157,7 @@ class GetContext(NamedTuple):
                 )
                 for block in blocks
             ],
-            tallied=True,
+            tallied=not self.meta.is_relayed,
             lease=None
             if lease is None
             else common_pb2.Lease(

@@ -204,7 +204,8 @@ class TallySender:
         """
         with self._lock:
             tallies, self._tallies = self._tallies, defaultdict(Tally)
-        if (meta := self._meta()) is not None:
+        meta = self._meta()
+        if meta is not None and not meta.is_relayed:  # the members count what they relay
             for node, tally in tallies.items():
                 send = self._send(meta, node, tally, quiet=quiet)
                 # Not in a task group: cancelling `run` must not lose them.

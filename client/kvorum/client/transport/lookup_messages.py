@@ -108,7 +108,7 @@ class LookupQuery(NamedTuple):
             consistency=self.consistency.number,
             mode=cache_pb2.LookupMode.ValueType(self.mode),
             successor_keys=self.successors,
-            tallied=True,
+            tallied=not meta.is_relayed,
             repeated=self.is_repeated,
         )
 

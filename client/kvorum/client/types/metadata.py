@@ -129,6 +129,9 @@ class ClusterMetadata:
         zone_only: whether the client looks up and stores only in its own zone.
         cluster_incarnation: greater in a rebuilt cluster, whose epochs start again.
         home: the host node that takes all lookups, fetches and stores; None to use the members.
+        members_only: whether the token contains the admin token, which no host or edge may see.
+        is_relayed: whether the members read the hosts' blocks for such a client. They do that for
+            gRPC requests that are not `tallied`.
         idles_on_hosts: whether the namespace is on host nodes and has an idle TTL.
         hot: slots read so often that every zone caches their blocks.
         mirrors: the other shards that serve some of those.
@@ -155,6 +158,8 @@ class ClusterMetadata:
     zone_only: bool = False
     cluster_incarnation: int = 0
     home: Member | None = None
+    members_only: bool = False
+    is_relayed: bool = False
     idles_on_hosts: bool = False
     has_size_limit: bool = False
     hot: frozenset[int] = field(default=frozenset(), compare=False)
@@ -197,6 +202,11 @@ class ClusterMetadata:
     def data_nodes(self) -> tuple[Member, ...]:
         """Those of `nodes` that payload is exchanged with."""
         return self.nodes if self.home is None else (self.home,)
+
+    @property
+    def reads_hosts(self) -> bool:
+        """Whether lookups find the blocks of host nodes."""
+        return self.home is not None or self.is_relayed
 
     def without_home(self) -> ClusterMetadata:
         """Return the metadata for a request that the members take even if there is a home."""

@@ -61,9 +61,11 @@ async def _check_tier(admin: AsyncAdmin, connection: ConnectionOptions, tier: Ti
     return sorted(prompts)
 
 
-async def _check_host(admin: AsyncAdmin, connection: ConnectionOptions) -> HostRoute:
+async def _check_host(admin: AsyncAdmin, connection: ConnectionOptions) -> HostRoute | None:
     policy = NamespacePolicy(locality=Locality.HOST, ttl_s=_TTL_S)
     async with _temporary_namespace(admin, connection, policy) as (client, meta):
+        if meta.members_only:
+            return None
         if meta.home is None:
             raise CommandError(
                 "the cluster has host nodes, but this machine reaches none",

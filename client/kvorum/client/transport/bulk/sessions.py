@@ -45,7 +45,7 @@ class BulkTransport:
     """Bulk sessions and connection pools for all nodes.
 
     Attributes:
-        enabled: False if the settings select gRPC or the namespace is on the strong tier.
+        enabled: False if the settings select gRPC, on the strong tier, and if reads are relayed.
         stall_s: time without progress after which a node counts as stalled.
         strong_stall_s: the same on the strong tier.
         on_session: gets a node and its transport after each session attempt that the node
@@ -187,7 +187,7 @@ class BulkTransport:
 
         The strong tier uses them only for payload; see `strong_pool`.
         """
-        if meta.strong:
+        if meta.strong or meta.is_relayed:
             self.enabled = False
             self._first_round_done.set()
         if self._transport is Transport.GRPC or not (self.enabled or meta.strong):
