@@ -87,15 +87,15 @@ def test_it_loads_but_is_never_audited_or_announced(start, monkeypatch):
     assert engine.serve(PROMPT) == 0  # the policy does choose every other hit
 
 
-def test_it_neither_pins_nor_files(start, monkeypatch):
+def test_it_neither_pins_nor_lists_its_conversation(start, monkeypatch):
     engine, calls = start(request_params=True), []
     monkeypatch.setattr(engine.side.actions, "pin", lambda *_: calls.append("pin"))
-    monkeypatch.setattr(engine.side.gate, "expect", lambda *_: calls.append("file"))
-    params = {"kvorum": {"user": "ann", "pin_tokens": 512}}
+    monkeypatch.setattr(engine.side._labels, "submit", lambda *_: calls.append("list"))
+    params = {"kvorum": {"user": "ann", "conversation": "a", "pin_tokens": 512}}
     engine.serve(PROMPT, kv_transfer_params=params | SHIFTED)
     assert calls == []
     engine.serve(PROMPT, kv_transfer_params=params)
-    assert "file" in calls
+    assert calls == ["pin", "list"]
 
 
 def test_its_nan_casts_no_doubt_on_the_kv_that_it_loaded(shared_cluster, monkeypatch):

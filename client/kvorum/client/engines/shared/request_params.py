@@ -45,7 +45,7 @@ class RequestParams(PinParams, frozen=True):
 
     @property
     def conversation_id(self) -> str:
-        """The conversation that the request's blocks are filed under."""
+        """The conversation that the request's blocks belong to."""
         return "default" if self.conversation is None else str(self.conversation)
 
     @classmethod

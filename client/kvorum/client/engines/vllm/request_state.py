@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Hashable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from concurrent import futures
 from dataclasses import dataclass, field
 from enum import Enum, IntEnum, auto
@@ -11,6 +11,7 @@ from typing import Final, Generic, NamedTuple, Protocol, TypeVar
 from kvorum.client import KeyExtras
 from kvorum.client.engines.shared.audit.evidence import Part
 from kvorum.client.engines.shared.audit.hit_blocks import HitBlocks
+from kvorum.client.engines.shared.request_owners import NO_OWNERS, RequestOwners
 from kvorum.client.engines.shared.request_params import RequestParams
 from kvorum.client.engines.shared.sources import SourceRun
 from kvorum.client.engines.vllm.interfaces import Request
@@ -44,6 +45,7 @@ class Lookup(NamedTuple, Generic[Found]):
         is_late: whether it has used up its time, and so may have missed stored blocks.
         deleted_end: the end of the first missing block, if a node knows that it was deleted; or 0.
         lost: what became of the tokens after the loadable ones, in their order.
+        owners: of all that the request saves, whichever request has computed it.
     """
 
     found: Found
@@ -55,35 +57,12 @@ class Lookup(NamedTuple, Generic[Found]):
     is_late: bool = False
     deleted_end: int = 0
     lost: Sequence[LostTokens] = ()
+    owners: RequestOwners = NO_OWNERS
 
     def replaces(self, earlier: Lookup[Found]) -> bool:
         """Return whether to prefer it to an earlier one. A timeout is no proof of an eviction."""
         is_comparable = self.extras == earlier.extras and self.epoch == earlier.epoch
         return not (self.is_late and is_comparable and self.found.tokens < earlier.found.tokens)
-
-
-@dataclass(slots=True, eq=False)
-class Filing(Generic[Found]):
-    """A request's record in the users' index; see `SaveGate`.
-
-    Attributes:
-        lookup: has the extras of the keys, and the hit that they follow.
-        wanted: the units of all its saves so far.
-        writing: those of the latest write, which has started at `started_s`.
-        durable: those of the latest successful one, which had started at `durable_s`.
-        deferred_s: since when a save has waited for the next write to start; or 0.
-    """
-
-    lookup: Lookup[Found]
-    record_id: str = ""
-    wanted: set[Hashable] = field(default_factory=set)
-    writing: frozenset[Hashable] = frozenset()
-    durable: frozenset[Hashable] = frozenset()
-    running: futures.Future[str | None] | None = None
-    started_s: float = 0.0
-    durable_s: float = 0.0
-    deferred_s: float = 0.0
-    has_failed: bool = False
 
 
 class Phase(IntEnum):
@@ -204,7 +183,6 @@ class RequestState(Generic[Found]):
         no_lookup: why it computes its prompt, if it has none.
         load_limit_s: the time limit of its load.
         load_failure: why it computes what that has not delivered.
-        filing: its record in the users' index, once it needs one.
         audit: set from the choice of its hit until its last comparison starts.
         audit_wait_s: when it first waited for the audit of another request; 0 until then.
         unloaded: why it computes tokens that could be loaded, unless its load has failed.
@@ -223,6 +201,7 @@ class RequestState(Generic[Found]):
         is_reuse_checked: whether that KV has been compared with its lookup.
         is_finite: False once a worker has found a NaN or an infinity in its KV.
         is_disputed: whether its hit may be wrong. It then neither loads nor saves.
+        is_unerasable: whether a node would not have kept its owner. It then saves nothing more.
     """
 
     request: Request
@@ -246,7 +225,6 @@ class RequestState(Generic[Found]):
     no_lookup: Cause = Cause.BYPASSED
     load_limit_s: float = 0.0
     load_failure: Cause = Cause.EVICTED
-    filing: Filing[Found] | None = None
     audit: Audit | None = None
     audit_wait_s: float = 0.0
     unloaded: Unloaded = Unloaded.NOT_REQUESTED
@@ -265,16 +243,12 @@ class RequestState(Generic[Found]):
     is_reuse_checked: bool = False
     is_finite: bool = True
     is_disputed: bool = False
+    is_unerasable: bool = False
 
     @property
     def save_tokens_max(self) -> int:
         """The leading tokens that its caller allows to be saved."""
         return self.limits.save_tokens if self.params.save else 0
-
-    @property
-    def must_file(self) -> bool:
-        """Whether its KV has to be erasable, by its user or its salt."""
-        return self.params.user is not None or bool(self.request.cache_salt)
 
     def advance(self, phase: Phase) -> None:
         """Enter a phase unless it has passed: vLLM allocates again after a load, for example."""

@@ -41,7 +41,7 @@ class Save(NamedTuple):
     """Store `pages` as the blocks of `tokens` from `first_block` on.
 
     For an audit, compare them instead with the blocks of `stored`. `previous_id` is the
-    request's save before this one, if that has not ended. `writer` has the stamp of the blocks.
+    request's save before this one, if that has not ended. `writer` has their stamp and owner.
     """
 
     save_id: int

@@ -34,6 +34,7 @@ from kvorum.client.engines.vllm.transfer.buffers import (
 )
 from kvorum.client.engines.vllm.transfer.pages import PageTable
 from kvorum.client.ops.calls import writing_as
+from kvorum.core.errors import ProtocolVersionError
 
 _LOG: Final = logging.getLogger("vllm.kvorum")
 
@@ -214,6 +215,9 @@ class Saver:
                 non_finite_block = window.start + error.block
                 blocks = range(window.start, non_finite_block)
                 continue
+            except ProtocolVersionError as error:  # the scheduler has seen an upgrade earlier
+                _LOG.debug("Kvorum save refused: %s", error)
+                break
             self._is_staged = not source.is_gathered
             if not is_stored:
                 break

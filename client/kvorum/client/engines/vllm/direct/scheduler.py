@@ -4,8 +4,7 @@ In each step vLLM calls `match` and `allocated` for the requests that it admits,
 after the forward pass `apply` and `finished`. The next step may be planned before those two.
 
 A save is planned with the step that completes its pages, but sent only once the scheduler has that
-step's output: with the next step, or by `send_saves` if none may follow. That of a request with a
-user or a salt also waits until it is filed.
+step's output: with the next step, or by `send_saves` if none may follow.
 
 A save takes a reference to its pages in vLLM's block pool until every worker has read them, so
 finishing, preempting or aborting the request cannot overwrite them. That costs nothing until other
@@ -19,9 +18,9 @@ import itertools
 import math
 import time
 from array import array
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 import numpy as np
 
@@ -32,7 +31,6 @@ from kvorum.client.engines.shared.audit.hit_blocks import HitBlocks, Placed
 from kvorum.client.engines.shared.audit.kv_distance import merge_ranks
 from kvorum.client.engines.shared.load_queue import BYTES_PER_S_MIN
 from kvorum.client.engines.shared.request_contexts import ContextBlocks, StoredPrefix
-from kvorum.client.engines.shared.request_filing import Filed
 from kvorum.client.engines.shared.sources import prompt_runs
 from kvorum.client.engines.vllm.direct.messages import (
     Load,
@@ -44,17 +42,16 @@ from kvorum.client.engines.vllm.direct.messages import (
     part_of,
 )
 from kvorum.client.engines.vllm.direct.worker import finish_saves, start_saves
-from kvorum.client.engines.vllm.interfaces import Request, TokenIds
+from kvorum.client.engines.vllm.interfaces import Request
 from kvorum.client.engines.vllm.key_layout import describe_keys
 from kvorum.client.engines.vllm.losses import LostTokens, lost_tokens
 from kvorum.client.engines.vllm.messages import Session
-from kvorum.client.engines.vllm.planning.actions import BlockKeys, Spans, UnitBlocks
+from kvorum.client.engines.vllm.planning.actions import BlockKeys, Spans
 from kvorum.client.engines.vllm.planning.planner import EngineContext, Planner
 from kvorum.client.engines.vllm.ranks import Position
 from kvorum.client.engines.vllm.request_state import (
     Audit,
     Contents,
-    Filing,
     LoadPhase,
     Lookup,
     Phase,
@@ -67,7 +64,7 @@ from kvorum.client.lowlevel.chains import ChainOps
 from kvorum.client.monitoring.metrics import Unloaded
 from kvorum.client.types.results import LocatedBlock
 from kvorum.core import limits
-from kvorum.core.keys import chain_of
+from kvorum.core.owners import with_owner
 
 _SAVE_BASE_S: Final = 10.0
 _HELD_SHARE_MAX: Final = 0.25
@@ -98,15 +95,6 @@ class _RunningSave:
     is_dropped: bool = False
     results: list[SaveResult] = field(default_factory=list)
     started_s: float = field(default_factory=time.monotonic)
-
-
-class _UnfiledSave(NamedTuple):
-    """A save of the step with this number, which waits until `filing` has its `blocks`."""
-
-    step: int
-    save: Save
-    filing: Filing[Hit]
-    blocks: range
 
 
 class _BlockFinder:
@@ -157,26 +145,6 @@ class _BlockFinder:
     def block_keys(self) -> BlockKeys:
         contexts = ContextBlocks(self._block_tokens, self._stored_prefix)
         return BlockKeys(self._keys_of, self._keys_of, self._block_bytes, contexts)
-
-    def expected_units(self, found: Hit, tokens: int) -> range:
-        return range(found.tokens // self._block_tokens, tokens // self._block_tokens)
-
-    def describe(
-        self, found: Hit, tokens: TokenIds, extras: KeyExtras, units: Collection[int]
-    ) -> UnitBlocks:
-        size, indices = self._block_tokens, sorted(units)
-        keys, end = [block.key for block in found.blocks], (max(units, default=-1) + 1) * size
-        if keys and not extras.media:  # then no later block has extras, and the chain continues
-            ids = np.array(tokens[len(keys) * size : end], "<u4").tobytes()
-            keys += chain_of(keys[-1], size, ids).keys
-        else:
-            keys = self._keys_of(tokens[:end], extras)
-        slots = ChainOps(self.client).slots(keys)
-        return UnitBlocks(
-            {keys[at]: slots[at] for at in indices},
-            [(at + 1) * size for at in indices],
-            found.blocks[-1].key if found.blocks else b"",
-        )
 
     def spans(self) -> Spans:
         return Spans(0, self._block_tokens, self._keys_of)
@@ -235,8 +203,6 @@ class Scheduler(Planner[Hit]):
         self._saves: dict[int, _RunningSave] = {}
         self._unsent: dict[int, tuple[int, Save]] = {}
         """By id, the saves that the workers lack, each after the number of its step."""
-        self._unfiled: dict[int, _UnfiledSave] = {}
-        """By id, the saves that are not yet among those."""
         self._last_sent_id = -1
         self._save_ids = itertools.count()
         self._held_pages = 0
@@ -294,15 +260,15 @@ class Scheduler(Planner[Hit]):
         dropped = self._drop_saves(output.num_scheduled_tokens, is_engine_waiting=self.is_paused())
         dropped += self._cancelled_saves
         self._cancelled_saves = []
-        saves = []
+        saves, table_of = [], functools.partial(_page_table, output)
         for request_id in output.num_scheduled_tokens:
             state = self.states[request_id]
             if not self.provenance.is_known(state):
                 continue
             if audit := self._plan_audit(state, output):
                 saves.append(audit)
-            saves += self._plan_saves(state, output)
-        self._unsent.update({save.save_id: (self.provenance.steps.planned, save) for save in saves})
+            saves += self._plan_saves(state, state.end_tokens, table_of)
+        self._send_after_step(saves)
         loads, self._new_loads = self._new_loads, []
         late = self.load_policy.queue.step(time.monotonic(), output.total_num_scheduled_tokens)
         given_up = [*self._aborted_loads, *map(str, late)]
@@ -316,15 +282,12 @@ class Scheduler(Planner[Hit]):
 
     def send_saves(self, call_workers: Callable[..., list[Any]]) -> None:
         """Start the confirmed saves without a step."""
-        if self._unfiled:
-            self.gate.flush(self._waiting_filings)
         if saves := self._take_confirmed():
             call_workers(start_saves, args=(self._session.writer, saves))
 
     def recover_saves(self, call_workers: Callable[..., list[Any]]) -> None:
         """End the saves that were sent: a failed step may have lost them or their results."""
-        unsent = self._unsent.keys() | self._unfiled.keys()
-        if sent := [save_id for save_id in self._saves if save_id not in unsent]:
+        if sent := [save_id for save_id in self._saves if save_id not in self._unsent]:
             call_workers(finish_saves, args=(self._session.writer, sent))
             for save_id in sent:
                 self._abandon(save_id)
@@ -341,6 +304,18 @@ class Scheduler(Planner[Hit]):
             self._end_load(load)
         for save in results.saves:
             self._end_save(save)
+
+    def save_own_hit(self, request: Request, pages: list[int]) -> None:
+        """Before `finished`, save what the cluster lacks of a request's hit in vLLM's own cache.
+
+        With such a hit, it does not wait for its lookup, which can end after its only step.
+        """
+        state = self.states.get(request.request_id)
+        if state is None or state.start_tokens is None or not self.provenance.is_known(state):
+            return
+        if state.preemptions == request.num_preemptions:
+            end = min(state.local_tokens, state.start_tokens, len(pages) * self._page_tokens)
+            self._send_after_step(self._plan_saves(state, end, lambda _: pages))
 
     def finished(self, request: Request) -> dict[str, Any] | None:
         """Record a request's metrics and forget it."""
@@ -382,11 +357,10 @@ class Scheduler(Planner[Hit]):
         if self._held_pages:
             dropped = self._cancelled_saves + self._drop_saves({}, is_engine_waiting=True)
             last_id = min(call_workers(finish_saves, args=(self._session.writer, dropped)))
-            is_waiting = self._unsent or self._unfiled
-            if is_waiting and last_id >= self._last_sent_id:  # else a step has earlier ones
+            if self._unsent and last_id >= self._last_sent_id:  # else a step has earlier ones
                 self.send_saves(call_workers)
                 last_id = min(call_workers(finish_saves, args=(self._session.writer, [])))
-            for save_id in [*self._unsent, *self._unfiled]:
+            for save_id in list(self._unsent):
                 self._abandon(save_id)
             for save_id, save in self._saves.items():
                 if save_id <= last_id:
@@ -468,81 +442,48 @@ class Scheduler(Planner[Hit]):
             return None
         audit.blocks = lookup.blocks()
         blocks = range(audit.start // self._block_tokens, audit.end // self._block_tokens)
-        (table,) = output.kv_connector_block_state.get_block_ids(state.request.request_id)
+        table = _page_table(output, state.request)
         stored = part_of(lookup.found, blocks.start, blocks.stop)
         return self._hold(state, lookup, table, blocks, audit)._replace(stored=stored)
 
-    def _plan_saves(self, state: RequestState[Hit], output: Any) -> list[Save]:
-        """Return the saves of the blocks that are complete after this step."""
+    def _plan_saves(
+        self, state: RequestState[Hit], end_tokens: int, table_of: Callable[[Request], list[int]]
+    ) -> list[Save]:
+        """Return the saves of the blocks up to `end_tokens`, which the latest step completes."""
         request, lookup = state.request, self.lookups.poll(state)
         if not self.save_policy.allows(state):
             return []
         # `num_tokens` excludes draft tokens and those that are still being sampled.
-        tokens = self._whole_blocks(
-            min(state.end_tokens, request.num_tokens, state.save_tokens_max)
-        )
+        tokens = self._whole_blocks(min(end_tokens, request.num_tokens, state.save_tokens_max))
         if lookup or (state.pending and tokens > state.local_tokens):
-            state.complete_tokens = tokens
+            state.complete_tokens = max(state.complete_tokens, tokens)
         first, end = state.saved_tokens // self._block_tokens, tokens // self._block_tokens
         if lookup is None or state.save is SavePhase.STOPPED or first >= end:
             return []
         self.deletions.check_reuse(state, lookup, tokens, time.monotonic())
         if state.is_unverified:
             return []
-        (table,) = output.kv_connector_block_state.get_block_ids(request.request_id)
+        table = table_of(request)
         while first < end and self._is_saved(table[(first + 1) * self._block_pages - 1], lookup):
             first += 1
         state.saved_tokens = tokens
+        if first < end and self.refuses_owner(state, lookup):
+            self.token_report.count_unerasable((end - first) * self._block_tokens)
+            return []
         saves = []
-        for blocks, writer in self.auditor.writers(lookup, range(first, end)):
-            previous_id = self._previous_id(state)
-            save = self._hold(state, lookup, table, blocks)
-            self._mark_saved(self._saves[save.save_id].pages, float("inf"))
-            save = save._replace(previous_id=previous_id, writer=writer)
-            if state.must_file:
-                filing, step = self.gate.want(state, lookup, blocks), self.provenance.steps.planned
-                self._unfiled[save.save_id] = _UnfiledSave(step, save, filing, blocks)
-            else:
-                saves.append(save)
+        for owned, owner in lookup.owners.divide(range(first, end), self._block_tokens):
+            for blocks, writer in self.auditor.writers(lookup, owned):
+                earlier = (at for at, x in self._saves.items() if x.state is state and not x.audit)
+                previous_id = max(earlier, default=-1)
+                save = self._hold(state, lookup, table, blocks)
+                self._mark_saved(self._saves[save.save_id].pages, float("inf"))
+                saves.append(
+                    save._replace(previous_id=previous_id, writer=with_owner(writer, owner))
+                )
         return saves
 
-    def _previous_id(self, state: RequestState[Hit]) -> int:
-        """Return the id of a request's latest save that is filed, and has not ended; or -1."""
-        earlier = (at for at, x in self._saves.items() if x.state is state and not x.audit)
-        return max((at for at in earlier if at not in self._unfiled), default=-1)
-
-    def _admit_filed(self, *, may_defer: bool) -> None:
-        """Move the saves that are filed to `_unsent`, those of each request in their order."""
-        waiting: set[Filing[Hit]] = set()
-        lacks_pages = functools.cache(lambda: self._missing_pages({}) > 0)
-        for save_id, (step, save, filing, blocks) in list(self._unfiled.items()):
-            running = self._saves[save_id]
-            state = running.state
-            is_only_holder = running.pages[-1].ref_cnt == 1
-            filed = Filed.NOT_YET
-            if running.is_dropped or not self.provenance.is_known(state):
-                filed = Filed.NEVER
-            elif filing not in waiting:
-                filed = self.gate.check(
-                    state, filing, blocks, may_defer=may_defer and not is_only_holder
-                )
-            is_late = filed is Filed.NOT_YET and is_only_holder and self.gate.is_late(filing)
-            if filed is Filed.NEVER or (is_late and lacks_pages()):
-                self._abandon(save_id)
-            elif filed is Filed.NOT_YET:
-                waiting.add(filing)
-            else:
-                # The workers get saves in the order of their ids, so it needs a new one.
-                new_id, previous_id = next(self._save_ids), self._previous_id(state)
-                del self._unfiled[save_id]
-                self._saves[new_id] = self._saves.pop(save_id)
-                last_step, _ = next(reversed(self._unsent.values()), (step, None))
-                renumbered = save._replace(save_id=new_id, previous_id=previous_id)
-                self._unsent[new_id] = max(step, last_step), renumbered
-
-    def _waiting_filings(self) -> list[Filing[Hit]]:
-        self._admit_filed(may_defer=False)
-        return [unfiled.filing for unfiled in self._unfiled.values()]
+    def _send_after_step(self, saves: list[Save]) -> None:
+        self._unsent.update({save.save_id: (self.provenance.steps.planned, save) for save in saves})
 
     def _hold(
         self,
@@ -568,8 +509,6 @@ class Scheduler(Planner[Hit]):
 
     def _take_confirmed(self) -> list[Save]:
         """Return the unsent saves whose steps have succeeded, with the expected adapters."""
-        if self._unfiled:
-            self._admit_filed(may_defer=not self.is_paused())
         ended, confirmed = self.provenance.steps.ended, []
         for save in [save for step, save in self._unsent.values() if step <= ended]:
             self.provenance.adapters.confirm()
@@ -585,7 +524,6 @@ class Scheduler(Planner[Hit]):
     def _abandon(self, save_id: int) -> None:
         """End a save or an audit whose pages no worker reads."""
         self._unsent.pop(save_id, None)
-        self._unfiled.pop(save_id, None)
         save = self._saves.pop(save_id)
         if not save.audit:
             self._record_failure(save.state, save.pages)
@@ -736,3 +674,10 @@ class Scheduler(Planner[Hit]):
         size_bytes = pages * self._page_bytes * self._session.fingerprint.parts
         times = started_s, time.monotonic()
         self.tracer.span(name, state.request, *times, bytes=size_bytes, ok=pages == wanted)
+
+
+def _page_table(output: Any, request: Request) -> list[int]:
+    """Return the pages of a request in the step that `output` describes."""
+    table: list[int]
+    (table,) = output.kv_connector_block_state.get_block_ids(request.request_id)
+    return table

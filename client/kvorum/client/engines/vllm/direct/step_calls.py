@@ -100,9 +100,12 @@ class StepCalls(ABC):
             return Transfers(None, [], [])
         return self._scheduler.plan(scheduler_output)
 
-    def request_finished(self, request: Request, block_ids: object) -> tuple[bool, Any]:
+    def request_finished(self, request: Request, block_ids: Any) -> tuple[bool, Any]:
         """Let vLLM free the request; its saves hold their own references to pages."""
-        report = self._scheduler.finished(request) if self._scheduler else None
+        if not self._scheduler:
+            return False, None
+        self._scheduler.save_own_hit(request, block_ids)
+        report = self._scheduler.finished(request)
         self._send_last_saves()
         return False, report
 

@@ -19,7 +19,6 @@ from kvorum.client.engines.vllm.provenance.transfer_params import (
     unknown_param,
 )
 from kvorum.client.engines.vllm.request_state import RequestState
-from kvorum.client.lowlevel.chains import BlockSet
 from kvorum.client.prompts import PinnedPrefixes, PromptStore
 from kvorum.core.errors import InvalidArgumentError
 
@@ -62,17 +61,6 @@ class Spans(NamedTuple):
     group: int
     tokens: int
     keys: KeysOf
-
-
-class UnitBlocks(NamedTuple):
-    """The blocks of some units of saves, each with the position after its last token, in order.
-
-    `parent` is the key of the last block of full attention in the request's hit, if any.
-    """
-
-    blocks: BlockSet
-    ends: Sequence[int]
-    parent: bytes
 
 
 class RequestActions:
@@ -137,7 +125,7 @@ class ParamsReader:
         if state.limits.error:
             state.error = state.limits.error
             self._warnings.warn("Kvorum found an invalid cap: the request is %s", state.error)
-        if name := state.unknown_param:  # such a request neither pins nor files
+        if name := state.unknown_param:  # such a request neither pins nor saves
             if state.params.pins or state.params.user is not None:
                 state.error = f"not saved, because of the key {name} in kv_transfer_params"
             state.params = RequestParams(save=state.params.save, account=state.params.account)

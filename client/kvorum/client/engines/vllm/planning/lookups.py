@@ -6,17 +6,18 @@ import contextlib
 import functools
 import logging
 import time
-from collections.abc import Callable, Collection, Hashable, Sequence, Sized
+from collections.abc import Callable, Sequence, Sized
 from concurrent import futures
 from typing import Any, Final, Generic, Protocol
 
 from kvorum.client import Client, KeyExtras
 from kvorum.client.engines.shared.audit.hit_blocks import HitBlocks
+from kvorum.client.engines.shared.request_owners import RequestOwners
 from kvorum.client.engines.vllm import releases
 from kvorum.client.engines.vllm.auditor import Auditor
-from kvorum.client.engines.vllm.interfaces import Request, TokenIds
+from kvorum.client.engines.vllm.interfaces import Request
 from kvorum.client.engines.vllm.losses import LostTokens
-from kvorum.client.engines.vllm.planning.actions import BlockKeys, Spans, UnitBlocks
+from kvorum.client.engines.vllm.planning.actions import BlockKeys, Spans
 from kvorum.client.engines.vllm.planning.policies import LoadPolicy
 from kvorum.client.engines.vllm.planning.reports import OnceLog, Tracer
 from kvorum.client.engines.vllm.provenance.request_keys import RequestKeys
@@ -79,14 +80,6 @@ class HitFinder(Protocol[Found]):
 
     def block_keys(self) -> BlockKeys:
         """Return how tokens map to blocks."""
-
-    def expected_units(self, found: Found, tokens: int) -> Collection[Hashable]:
-        """Return what a prompt of this length normally saves after its hit; see `SaveGate`."""
-
-    def describe(
-        self, found: Found, tokens: TokenIds, extras: KeyExtras, units: Collection[Any]
-    ) -> UnitBlocks:
-        """Return the blocks of such units. It blocks, and raises `KvorumError`."""
 
     def spans(self) -> Spans | None:
         """Return how full attention is stored; None if the model has none."""
@@ -242,6 +235,7 @@ class BackgroundLookups(Generic[Found]):
         cause = Cause.BYPASSED
         try:
             extras, started_s = self._compute_extras(state), time.monotonic()
+            owners = RequestOwners.of(state.params, request.cache_salt)
             cause = Cause.UNREACHABLE
             client = finder.client
             prefetcher.connect(client)
@@ -253,7 +247,9 @@ class BackgroundLookups(Generic[Found]):
             _, stored_tokens = finder.extent(found, state.usable_tokens)
             lookup = self._screen(request, found, extras, started_s)
             lost = LostTokens(Cause.REMOVED, stored_tokens), *lost  # if audits have cut it off
-            lookup = lookup._replace(is_late=is_late, deleted_end=deleted_end, lost=lost)
+            lookup = lookup._replace(
+                is_late=is_late, deleted_end=deleted_end, lost=lost, owners=owners
+            )
             _, loadable_tokens = finder.extent(lookup.found, state.usable_tokens)
             if not lookup.suspects and self._load_policy.should_prefetch(state, loadable_tokens):
                 blocks = finder.blocks_to_load(lookup.found, state.usable_tokens)

@@ -27,8 +27,8 @@ from kvorum.client.engines.vllm.auditor import Auditor
 from kvorum.client.engines.vllm.interfaces import Request
 from kvorum.client.engines.vllm.planning.account import caller_account
 from kvorum.client.engines.vllm.planning.actions import ParamsReader, RequestActions
+from kvorum.client.engines.vllm.planning.conversations import ConversationLabels
 from kvorum.client.engines.vllm.planning.deletions import Deletions
-from kvorum.client.engines.vllm.planning.filing import SaveGate
 from kvorum.client.engines.vllm.planning.inputs import RequestInputs
 from kvorum.client.engines.vllm.planning.lookups import BackgroundLookups, HitFinder
 from kvorum.client.engines.vllm.planning.policies import LoadPolicy, SavePolicy
@@ -37,7 +37,14 @@ from kvorum.client.engines.vllm.provenance.origins import Origin
 from kvorum.client.engines.vllm.provenance.request_keys import RequestKeys
 from kvorum.client.engines.vllm.provenance.tracker import Provenance
 from kvorum.client.engines.vllm.provenance.transfer_params import params_of
-from kvorum.client.engines.vllm.request_state import Audit, Found, LoadPhase, Phase, RequestState
+from kvorum.client.engines.vllm.request_state import (
+    Audit,
+    Found,
+    LoadPhase,
+    Lookup,
+    Phase,
+    RequestState,
+)
 from kvorum.client.engines.vllm.routes import Options
 from kvorum.client.engines.vllm.waiting.idle import IdleWait
 from kvorum.client.engines.vllm.waiting.prefetch import Prefetch
@@ -48,6 +55,7 @@ RETRY_STEPS: Final = 2
 """The step that is being planned, and the one in which vLLM asks again."""
 _OWN_WAITS: Final = frozenset({"WAITING", "WAITING_FOR_REMOTE_KVS", "PREEMPTED", "RUNNING"})
 """The statuses in which a request that gets no tokens waits for the cache, or for pages."""
+_UNERASABLE_ERROR: Final = "not saved, because a node is too old to erase a user or a cache salt"
 
 
 class EngineContext(NamedTuple):
@@ -90,7 +98,6 @@ class Planner(ABC, Generic[Found]):
         deletions: keeps KV that was deleted from being saved again.
         meter: accounts for the prompts' tokens, and times the requests.
         token_report: counts the tokens that were not loaded or not saved.
-        gate: holds back the saves of requests with a user or a salt until they are filed.
         actions: set if requests may pin, or shared contexts are pinned.
         announcers: each adds itself, if the engine publishes KV events.
     """
@@ -131,7 +138,7 @@ class Planner(ABC, Generic[Found]):
         self.announcers: list[Announcer] = []
         self._params = ParamsReader(is_enabled=options.request_params)
         self.actions = self._open_actions()
-        self.gate = SaveGate(finder, options.open_store, self.idle.wake)
+        self._labels = ConversationLabels(finder, options.open_store)
         self._model = engine.model
         self._describe_engine()
 
@@ -209,13 +216,13 @@ class Planner(ABC, Generic[Found]):
         self.provenance.observe_step(scheduled)
 
     def finished(self, request: Request) -> dict[str, Any] | None:
-        """Record a request's metrics, file it, and return the `kv_transfer_params` to respond."""
+        """Record a request's metrics, and return the `kv_transfer_params` to respond."""
         self.provenance.adapters.confirm()  # an in-process engine may take no further step
         self.idle.stay_awake()
         self._observe_first_token(request)
         if state := self.states.get(request.request_id):
             self.lookups.poll(state)
-            self._file(state)
+            self._label(state)
             for announcer in self.announcers:
                 announcer.finished(state)
         account = self.meter.finish(request, self.client)
@@ -291,7 +298,7 @@ class Planner(ABC, Generic[Found]):
             announcer.close()
         if self.actions:
             self.actions.close()
-        self.gate.writes.close()
+        self._labels.close()
         self.auditor.close()
         self.client.close()
         self.idle.close()
@@ -354,9 +361,18 @@ class Planner(ABC, Generic[Found]):
         self.load_policy.prefetcher.release(state.prefetch)
         if external_tokens:
             self.provenance.foreign.claim_load(request.request_id)
-        if state.must_file and state.lookup and self.save_policy.allows(state):
-            self.gate.expect(state, state.lookup)
         return state
+
+    def refuses_owner(self, state: RequestState[Found], lookup: Lookup[Found]) -> bool:
+        """Return whether a save must be skipped, because an older node could not erase it.
+
+        The client would refuse it too, but only after its KV was held and copied.
+        """
+        meta = access.metadata(self.client)
+        if lookup.owners.private and meta is not None and not meta.keeps_owners:
+            state.is_unerasable = True
+            state.error = state.error or _UNERASABLE_ERROR
+        return state.is_unerasable
 
     def end_audit(self, state: RequestState[Found], audit: Audit) -> None:
         """Act on an audit whose comparisons have ended, unless its own KV cannot be trusted."""
@@ -446,14 +462,13 @@ class Planner(ABC, Generic[Found]):
         keys = self.finder.block_keys()
         return RequestActions(options.open_store(), self.client, keys, options.pin_limits)
 
-    def _file(self, state: RequestState[Found]) -> None:
-        """File a user's finished request if its lookup was late, and list its conversation."""
-        if state.params.user is None or not self.save_policy.allows(state):
+    def _label(self, state: RequestState[Found]) -> None:
+        """List a finished request among its user's conversations, if it names one."""
+        params = state.params
+        if params.user is None or params.conversation is None or not self.save_policy.allows(state):
             return
-        if self.meter.has_run(state.request.request_id) and (lookup := self.lookups.poll(state)):
-            self.gate.expect(state, lookup)
-            if state.params.conversation is not None:
-                self.gate.label(state, lookup)
+        if state.lookup and self.meter.has_run(state.request.request_id):
+            self._labels.submit(state, state.lookup.extras)
 
     def _observe_first_token(self, request: Request) -> None:
         """Once a request has a token, time its prefill and pin its prefixes."""

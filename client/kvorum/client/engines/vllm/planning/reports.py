@@ -33,6 +33,10 @@ _WARN_INTERVAL_S: Final = 10.0
 _UNSAVED_WARNING: Final = "Kvorum saves skipped, because stores are too slow or fail"
 _UNVERIFIED_WARNING: Final = "Kvorum saves skipped, because the origin of their KV is unknown"
 _NON_FINITE_WARNING: Final = "Kvorum saves refused, because their KV has a NaN or an infinity"
+_UNERASABLE_WARNING: Final = (
+    "Kvorum saves skipped for requests with a user or a cache salt, because a node is too old to "
+    "erase them; upgrade all members and the host node"
+)
 _GIVEN_UP_WARNING: Final = "Kvorum hits recomputed, because earlier loads were too slow"
 _UNLOADED_WARNINGS: Final = {
     Unloaded.HOST_CACHE: "Kvorum hits recomputed, because the host cache has no room",
@@ -230,6 +234,11 @@ class TokenReport:
         if tokens > 0:
             process_metrics().record_unsaved(tokens)
             self._warn(_UNSAVED_WARNING, tokens)
+
+    def count_unerasable(self, tokens: int) -> None:
+        """Count tokens that were not saved, because a node would not have kept their owner."""
+        process_metrics().record_unsaved(tokens)
+        self._warn(_UNERASABLE_WARNING, tokens)
 
     def warn_given_up(self, state: RequestState[Any]) -> None:
         """Warn of a load that waited too long. `count_unloaded` has its metric."""

@@ -17,8 +17,8 @@ from typing import Final, NamedTuple, Protocol
 
 from kvorum.client import KeyExtras
 from kvorum.client.engines.shared.audit.kv_distance import Sample, Span
+from kvorum.client.engines.shared.request_owners import NO_OWNERS, RequestOwners
 from kvorum.client.engines.vllm.tier.rows import Names, Row, RowStore
-from kvorum.client.ops.calls import writing_as
 
 _LOG: Final = logging.getLogger("vllm.kvorum")
 
@@ -46,6 +46,7 @@ class Move(NamedTuple):
         parts: for an audit, the rows that each comparison covers.
         tails: for a save, see `RowStore.put`.
         keeps_packs: likewise.
+        owners: likewise.
     """
 
     move_id: int
@@ -58,6 +59,7 @@ class Move(NamedTuple):
     parts: Sequence[list[Row]] = ()
     tails: Collection[Row] = ()
     keeps_packs: bool = False
+    owners: RequestOwners = NO_OWNERS
 
 
 class MoveResult(NamedTuple):
@@ -247,11 +249,15 @@ class Mover:
             return rows
         move = running.move
         names = self.rows.names(*move.prompt) if move.prompt else move.names
-        views = self._views(move, rows)
-        with writing_as(move.writer):
-            is_stored = self.rows.put(
-                names, views, self._assignment.part, move.tails, keeps_packs=move.keeps_packs
-            )
+        is_stored = self.rows.put(
+            names,
+            self._views(move, rows),
+            self._assignment.part,
+            move.tails,
+            keeps_packs=move.keeps_packs,
+            writer=move.writer,
+            owners=move.owners,
+        )
         return rows if is_stored else []
 
     def _compare(self, running: _Running, rows: list[Row]) -> list[Row]:

@@ -37,11 +37,14 @@ from kvorum.client import KeyExtras, MissReason
 from kvorum.client.engines.shared.audit.hit_blocks import Placed
 from kvorum.client.engines.shared.keyed import PIECE_BYTES, KeyedStore, Value, count_pieces
 from kvorum.client.engines.shared.request_contexts import StoredPrefix
+from kvorum.client.engines.shared.request_owners import NO_OWNERS, RequestOwners
 from kvorum.client.engines.vllm.losses import NOTHING_LOST, LostTokens, lost_tokens
 from kvorum.client.lowlevel import access
+from kvorum.client.ops.calls import require_writer, writing_as
 from kvorum.client.types.results import LocatedBlock
 from kvorum.core import limits
 from kvorum.core.keys import KnownKeys, chain_of
+from kvorum.core.owners import with_owner
 
 _ENDS_CHECKED: Final = 3
 """Windows that a lookup checks from the back. An earlier one is a fallback for an evicted row."""
@@ -182,14 +185,6 @@ class StoredRows:
             if start.group == row.group and at >= 0:
                 yield from blocks[at : at + pieces]
         yield from self.sparse_blocks.get(row, ())
-
-    def last_key(self) -> bytes:
-        """Return the key of a block of the last pack that all full-attention groups have."""
-        for (group, first, size), pieces, blocks in self.chains[:1]:
-            runs = (self.tokens // self.groups[group].tokens - first) // size
-            for block in blocks[: runs * pieces][-1:]:
-                return block.key
-        return b""
 
     def tokens_before(self, is_selected: Callable[[LocatedBlock], bool]) -> int:
         """Return the prefix in which no block of full attention is selected."""
@@ -364,27 +359,6 @@ class RowStore:
                 runs += [Run(index, first, size) for first in firsts]
         return self._block_keys(names, sorted(runs, key=self._position))
 
-    def expected_runs(self, found: StoredRows, tokens: int) -> list[Run]:
-        """Return the values that a prompt of this length adds to a hit, but for its boundaries."""
-        runs = []
-        for index, size in self.pack_rows.items():
-            count = min(len(found.names[index]), tokens // self.groups[index].tokens)
-            if not self.groups[index].is_sparse:
-                firsts = range(found.packed(index), count - size + 1, size)
-                runs += [Run(index, first, size) for first in firsts]
-        for end in {self.hit_end(tokens - 1), self.hit_end(tokens)} - {0}:
-            rows = self.tail(end)
-            for index, group in self.groups.items():
-                if group.is_sparse:
-                    rows += [Row(index, number) for number in self._numbers(index, 0, end)]
-            named = (row for row in rows if row.number < len(found.names[row.group]))
-            runs += [Run(*row, 1) for row in named if row not in found]
-        return runs
-
-    def blocks_by_run(self, names: Names, runs: Iterable[Run]) -> dict[Run, list[bytes]]:
-        """Return the block keys of each value, by position."""
-        return self._keys_by_run(names, sorted(runs, key=self._position))
-
     def restored_keys(self, tokens: Sequence[int], extras: KeyExtras) -> list[bytes]:
         """Return the block keys of the values that the longest hit needs, the sparse ones last."""
         if not (end := self.hit_end(len(tokens))):
@@ -420,16 +394,13 @@ class RowStore:
         return self.end_of(run.last), run.group, run.size
 
     def _block_keys(self, names: Names, runs: Sequence[Run]) -> list[bytes]:
-        return [key for keys in self._keys_by_run(names, runs).values() for key in keys]
-
-    def _keys_by_run(self, names: Names, runs: Sequence[Run]) -> dict[Run, list[bytes]]:
         by_run: dict[Run, list[bytes]] = {run: [] for run in runs}
         for part, size in itertools.product(range(len(self.part_bytes)), {x.size for x in runs}):
             equal, value_bytes = [x for x in runs if x.size == size], size * self.part_bytes[part]
             keys = iter(self.store.block_keys([_name(names, x, part) for x in equal], value_bytes))
             for run in equal:
                 by_run[run].extend(itertools.islice(keys, count_pieces(value_bytes)))
-        return by_run
+        return [key for run_keys in by_run.values() for key in run_keys]
 
     def find(
         self,
@@ -623,7 +594,7 @@ class RowStore:
         arrived = self.store.get(values, until_s, self._tokens_in(runs))
         return [row for some in itertools.compress(runs.values(), arrived) for row in some]
 
-    def put(
+    def put(  # noqa: PLR0913  # keyword-only
         self,
         names: Names,
         rows: Mapping[Row, memoryview],
@@ -631,17 +602,33 @@ class RowStore:
         tails: Collection[Row] = (),
         *,
         keeps_packs: bool = False,
+        writer: str | None = None,
+        owners: RequestOwners = NO_OWNERS,
     ) -> bool:
         """Store one part of rows, and return whether all were accepted.
 
         Whole packs are stored as such, and the other rows singly. Those in `tails` are stored
         singly even if their pack is whole, unless the cluster has them: they may be pinned.
         With `keeps_packs`, a pack that the cluster has is not replaced either.
+        Each value gets the stamp of `writer`, and the owner of the last token that it depends on.
         """
+        writer = require_writer(writer, self.store.client.fingerprint)
+
+        def owner_of(run: Run) -> bytes:
+            return owners.until(self.end_of(run.last) + self.lookahead)
 
         def store(runs: Sequence[Run], after: Sequence[bytes] | None = None) -> bool:
-            values = [Value(_name(names, x, part), [rows[row] for row in x.rows()]) for x in runs]
-            return not runs or all(self.store.put(values, after, self._tokens_in(runs)))
+            for owner, group in itertools.groupby(runs, owner_of):
+                owned = list(group)
+                values = [
+                    Value(_name(names, x, part), [rows[at] for at in x.rows()]) for x in owned
+                ]
+                with writing_as(with_owner(writer, owner)):
+                    if not all(self.store.put(values, after, self._tokens_in(owned))):
+                        return False
+                if after is not None:
+                    after = [*after, *(value.key for value in values)]
+            return True
 
         counts = Counter(self.pack_of(row) for row in rows if not self.groups[row.group].is_sparse)
         packs = sorted(pack for pack, count in counts.items() if count == pack.size)

@@ -18,7 +18,7 @@ import functools
 import itertools
 import logging
 import time
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import Enum, auto
 from typing import Any, Final, NamedTuple
@@ -28,13 +28,12 @@ from kvorum.client.engines.shared.audit.evidence import Part
 from kvorum.client.engines.shared.audit.hit_blocks import HitBlocks
 from kvorum.client.engines.shared.keyed import KeyedStore
 from kvorum.client.engines.shared.request_contexts import ContextBlocks
-from kvorum.client.engines.shared.request_filing import Filed
 from kvorum.client.engines.shared.sources import SourceRun, sources_of
 from kvorum.client.engines.vllm import releases
-from kvorum.client.engines.vllm.interfaces import Request, TokenIds
+from kvorum.client.engines.vllm.interfaces import Request
 from kvorum.client.engines.vllm.key_layout import describe_keys
 from kvorum.client.engines.vllm.losses import LostTokens
-from kvorum.client.engines.vllm.planning.actions import BlockKeys, Spans, UnitBlocks
+from kvorum.client.engines.vllm.planning.actions import BlockKeys, Spans
 from kvorum.client.engines.vllm.planning.planner import (
     RETRY_STEPS,
     EngineContext,
@@ -44,7 +43,6 @@ from kvorum.client.engines.vllm.planning.policies import SAVE_QUEUE_S_MAX
 from kvorum.client.engines.vllm.request_state import (
     Audit,
     Contents,
-    Filing,
     LoadPhase,
     Lookup,
     Phase,
@@ -57,11 +55,10 @@ from kvorum.client.engines.vllm.tier.host_cache import HIT_SHARE, HostCache
 from kvorum.client.engines.vllm.tier.host_keys import HostKeys, PrimaryTier
 from kvorum.client.engines.vllm.tier.mover import Move, MoveKind, MoveResult, Movers
 from kvorum.client.engines.vllm.tier.packer import Packer, Places, Selection
-from kvorum.client.engines.vllm.tier.rows import Row, RowStore, Run, StoredRows, billed_keys
+from kvorum.client.engines.vllm.tier.rows import Row, RowStore, StoredRows, billed_keys
 from kvorum.client.lowlevel import access
 from kvorum.client.monitoring.metrics import Unloaded
 from kvorum.client.types.results import LocatedBlock
-from kvorum.core.keys import slot_of
 from kvorum.core.status.supply import Source
 
 _LOG: Final = logging.getLogger("vllm.kvorum")
@@ -100,7 +97,6 @@ class _Job:
         offered: the rows of a save, while it is unknown which of them the cluster lacks.
         selection: what is saved of those.
         resets: the value of `Deletions.resets` when that was decided.
-        filing: the record that the save waits for.
         move_id: the load or save, once it is queued.
         unfinished: the moves that still read or write its rows, including an audit.
         audit: the audit that compares its `parts`, which have these `contents`.
@@ -114,7 +110,6 @@ class _Job:
     selection: Selection = field(default_factory=Selection)
     resets: int = 0
     key_count: int = 0
-    filing: Filing[StoredRows] | None = None
     move_id: int | None = None
     result: MoveResult | None = None
     unfinished: int = 0
@@ -175,21 +170,6 @@ class _RowFinder:
         contexts = ContextBlocks(rows.round_up(1), rows.stored_prefix)
         block_bytes = rows.block_bytes_max()
         return BlockKeys(rows.saved_keys, rows.restored_keys, block_bytes, contexts, last_tokens=1)
-
-    def expected_units(self, found: StoredRows, tokens: int) -> list[Run]:
-        return self._rows.expected_runs(found, tokens)
-
-    def describe(
-        self, found: StoredRows, tokens: TokenIds, extras: KeyExtras, units: Collection[Run]
-    ) -> UnitBlocks:
-        names = found.names
-        if any(run.last.number >= len(names[run.group]) for run in units):
-            names = self._rows.names(tokens[:], extras)
-        blocks, ends = {}, []
-        for run, keys in self._rows.blocks_by_run(names, units).items():
-            blocks.update({key: slot_of(key) for key in keys})
-            ends += [self._rows.end_of(run.last)] * len(keys)
-        return UnitBlocks(blocks, ends, found.last_key())
 
     def spans(self) -> Spans | None:
         for index, group in self._rows.groups.items():
@@ -425,7 +405,7 @@ class TierScheduler(Planner[StoredRows]):
             self.load(job)
         self._give_up_loads(output.total_num_scheduled_tokens)
         self._host.end_step()
-        if any(not (running.unfinished or running.filing) for running in self._jobs):
+        if any(not running.unfinished for running in self._jobs):
             self.idle.stay_awake()  # vLLM has yet to take their results
         if self._host.wanted_rows or self.is_paused():
             self._drop_saves()
@@ -496,38 +476,6 @@ class TierScheduler(Planner[StoredRows]):
                 continue
             if not (may_wait and self.lookups.is_expected(state)):
                 self._start_save(running, state)
-        self._start_filed(may_defer=may_wait and not self.is_paused())
-
-    def _start_filed(self, *, may_defer: bool = False) -> list[Filing[StoredRows]]:
-        """Start the saves that are filed, each request's in order; return what the others await."""
-        waiting: list[Filing[StoredRows]] = []
-        for running in self._jobs:
-            state, filing = running.state, running.filing
-            if state is None or filing is None:
-                continue
-            filed = Filed.NOT_YET
-            has_keys = state.lookup and state.lookup.extras == filing.lookup.extras
-            if not (has_keys and self.provenance.is_known(state)):
-                filed = Filed.NEVER
-            elif filing not in waiting:
-                filed = self.gate.check(state, filing, running.selection.runs, may_defer=may_defer)
-            if filed is Filed.NOT_YET and not (
-                self._host.wanted_rows and self.gate.is_late(filing)
-            ):
-                waiting.append(filing)
-                continue
-            running.filing = None
-            if filed is Filed.YES and state.lookup:
-                running.move_id = self._move(
-                    running, MoveKind.SAVE, running.rows, state.lookup, SAVE_QUEUE_S_MAX
-                )
-            self.idle.stay_awake()
-        return waiting
-
-    def flush_filings(self) -> None:
-        """Start the saves that wait for their records, in an engine that may take no more steps."""
-        self._start_saves(may_wait=False)
-        self.gate.flush(self._start_filed)
 
     def _start_save(self, running: _Job, state: RequestState[StoredRows]) -> None:
         offered, running.offered = running.offered, {}
@@ -543,6 +491,9 @@ class TierScheduler(Planner[StoredRows]):
         if lookup:
             running.selection = self._packer.select(state, lookup, offered, running.job.req_context)
             rows = running.selection.rows
+        if rows and lookup and self.refuses_owner(state, lookup):
+            self.token_report.count_unerasable(self._tokens_in(rows))
+            rows = {}
         is_saving = state.save is SavePhase.SAVING
         is_admitted = rows and lookup and is_saving and self._admits(state, len(rows), end)
         state.saved_tokens = max(state.saved_tokens, end)
@@ -556,10 +507,7 @@ class TierScheduler(Planner[StoredRows]):
         running.resets = self.deletions.resets
         self._held_rows += len(rows)
         self._packer.start(running.selection)
-        if state.must_file:
-            running.filing = self.gate.want(state, lookup, running.selection.runs)
-        else:
-            running.move_id = self._move(running, MoveKind.SAVE, rows, lookup, SAVE_QUEUE_S_MAX)
+        running.move_id = self._move(running, MoveKind.SAVE, rows, lookup, SAVE_QUEUE_S_MAX)
 
     def take_results(self) -> Iterator[JobEnd]:
         """Yield the results of the jobs that have ended."""
@@ -570,7 +518,7 @@ class TierScheduler(Planner[StoredRows]):
         self._end_moves()
         jobs, self._jobs = self._jobs, []
         for running in jobs:
-            if running.offered or running.filing or running.unfinished:
+            if running.offered or running.unfinished:
                 self._jobs.append(running)
             elif running.job.is_promotion:
                 yield self._end_load(running)
@@ -579,8 +527,7 @@ class TierScheduler(Planner[StoredRows]):
 
     def drain(self) -> None:
         """Wait for the jobs that have started, and for a few more saves."""
-        self.flush_filings()
-        self._drop_unfiled()
+        self._start_saves(may_wait=False)
         self._drop_saves()
         self._packer.release_all()
         self._jobs += [_Job(job, None) for job in self._unallocated]
@@ -603,8 +550,7 @@ class TierScheduler(Planner[StoredRows]):
 
     def close(self) -> None:
         """Drop queued loads, finish the saves and close the client."""
-        self.flush_filings()
-        self._drop_unfiled()
+        self._start_saves(may_wait=False)
         self._movers.close()
         list(self.take_results())
         super().close()
@@ -631,15 +577,10 @@ class TierScheduler(Planner[StoredRows]):
         self._packer.release_all()
         for running in self._jobs:
             running.offered = {}
-        self._drop_unfiled()
-
-    def _drop_unfiled(self) -> None:
-        for running in self._jobs:
-            running.filing = None
 
     def has_transfers(self) -> bool:
-        """Return whether any move is running, or waits for its record."""
-        return bool(self._moves) or any(running.filing for running in self._jobs)
+        """Return whether any move is running."""
+        return bool(self._moves)
 
     def _prefers_host_cache(self, state: RequestState[StoredRows]) -> bool:
         """Return whether to use a hit in the host cache, although the lookup has not ended.
@@ -792,6 +733,7 @@ class TierScheduler(Planner[StoredRows]):
             writer = self._writer(running.selection, lookup)
             move = move._replace(
                 writer=writer,
+                owners=lookup.owners,
                 tails=running.selection.tails,
                 keeps_packs=self.auditor.marks_replacements(lookup),
             )
@@ -808,7 +750,6 @@ class TierScheduler(Planner[StoredRows]):
         return self.auditor.writer(lookup.epoch)
 
     def _cancel(self, running: _Job) -> None:
-        running.filing = None
         if running.move_id is not None:
             self._movers.cancel(running.move_id)
 
