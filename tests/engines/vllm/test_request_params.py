@@ -95,10 +95,11 @@ class TestFamilies:
 
     def test_a_deleted_users_blocks_and_pins_are_gone(self, engine):
         chats = {user: tokens(300, "shared") + tokens(300, user) for user in ("ann", "bob")}
-        send(engine, chats["ann"], {"user": "ann", "conversation": 1, "ttl_s": 600})
+        shared = {"shared_tokens": 300}
+        send(engine, chats["ann"], {"user": "ann", "conversation": 1, "ttl_s": 600} | shared)
         send(engine, chats["bob"], {"user": "bob", "conversation": "b"})
         index = prompts.ConversationIndex(engine.pins)
-        listed = [eventually(lambda x=user: index.conversations(x), "filing") for user in chats]
+        listed = [eventually(lambda x=user: index.conversations(x), "a label") for user in chats]
         assert [(one.id, one.tokens) for (one,) in listed] == [("1", 606), ("b", 606)]
         pinned_keys(engine)
         assert prompts.delete_user(engine.store, "ann") > 0
@@ -190,10 +191,39 @@ def test_a_user_and_a_salt_are_erased_without_any_option(cluster, tmp_path, fami
         def cached(prompt, **fields):
             return send(engine, prompt, {"save": False}, **fields).num_cached_tokens
 
-        send(engine, ann, {"user": f"ann-{route}"})
+        send(engine, ann, {"user": f"ann-{route}", "shared_tokens": 256})
         send(engine, bob, {"user": f"bob-{route}"})
         send(engine, bob, {}, cache_salt=route)
         assert [cached(ann), cached(bob), cached(bob, cache_salt=route)] == [512] * 3
         assert prompts.delete_user(store, f"ann-{route}") > 0
         assert prompts.delete_salt(store, route) > 0
         assert [cached(ann), cached(bob), cached(bob, cache_salt=route)] == [256, 512, 0]
+
+
+@pytest.mark.parametrize(("family", "route"), [("llama", "direct"), ("gemma3_text", "tier")])
+def test_an_erased_system_prompt_is_stored_again_from_vllms_own_cache(
+    cluster, tmp_path, family, route
+):
+    model, system = save_family(tmp_path, family, seed=37), tokens(256, "system")
+    with (
+        start(model, cluster, {"route": route}, **FAMILIES[family].arguments) as engine,
+        prompts.PromptStore(cluster.endpoints, timeout_s=20) as store,
+    ):
+
+        def chat(user):
+            return system + tokens(300, user)
+
+        def send_warm(user):
+            params = {"kvorum": {"user": f"{user}-{route}"}}
+            engine.submit(chat(user), extra_args={"kv_transfer_params": params})
+            engine.settle()
+
+        send_warm("ann")
+        send_warm("bob")
+        assert prompts.delete_user(store, f"ann-{route}") > 0
+        request = {"prompt_token_ids": chat("carl")}
+        (output,) = engine.llm.generate(request, sampling(), use_tqdm=False)
+        engine.settle()
+        assert output.num_cached_tokens == 256
+        cached = [send(engine, chat(x), {"save": False}).num_cached_tokens for x in ("ann", "bob")]
+        assert cached == [256, 512]

@@ -3,17 +3,20 @@
 import io
 import json
 import threading
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
 from kvorum.cli import LocalCluster, LocalSettings
 from kvorum.cli.main import run
-from kvorum.client import prompts
-from kvorum.client.engines.shared import request_filing
+from kvorum.client import KeyExtras, prompts
+from kvorum.client.engines.shared.request_owners import RequestOwners
+from kvorum.client.engines.shared.request_params import RequestParams
+from kvorum.client.engines.vllm.events import host_index
+from kvorum.client.engines.vllm.planning import conversations
+from kvorum.client.engines.vllm.tier.rows import Row, RowStore
 from kvorum.client.lowlevel.chains import ChainOps
-from kvorum.client.prompts import saves
-from kvorum.client.prompts.saves import SaveIndex
-from kvorum.core.errors import UnavailableError
+from kvorum.client.types.metadata import ClusterMetadata
 from tests.integration.support.settling import eventually
 from tests.integration.vllm import both_routes
 from tests.integration.vllm.direct_engine import tokens
@@ -23,6 +26,7 @@ SYSTEM = tokens(256, "system")
 HIT = 512
 UNSAVED = {"kv_transfer_params": {"kvorum": {"save": False}}}
 quick_routes = pytest.mark.parametrize("start", ["direct", "tier"], indirect=True)
+tier_route = pytest.mark.parametrize("start", ["tier"], indirect=True)
 direct_route = pytest.mark.parametrize("start", ["direct"], indirect=True)
 
 
@@ -47,14 +51,8 @@ def present(engine, prompt, salt=None):
     return sum(stat.reason is None for stat in ChainOps(engine.side.client).stat(keys))
 
 
-def records(store):
-    index = SaveIndex(store)
-    return [record for part in index.read(index.tags()) for record in part.records]
-
-
 @pytest.fixture(params=["direct", "tier", "tier-full"])
-def start(request, shared_cluster, tmp_path, monkeypatch):
-    monkeypatch.setattr(request_filing, "_ATTEMPTS_S_MAX", 60.0)
+def start(request, shared_cluster, tmp_path):
     with both_routes.engines(request.param, shared_cluster.endpoints, tmp_path) as start:
         yield start
 
@@ -78,42 +76,153 @@ def erase(shared_cluster, capsys, monkeypatch):
     return erase
 
 
-@quick_routes
-def test_only_what_a_user_has_stored_is_erased_and_goes_with_its_last_user(start, store):
-    """Ann is the first with a document, behind a system prompt from a request without a user."""
-    engine, document = start(), chat("document")[:HIT]
-    ann, bob = (document + tokens(129, user) for user in ("ann", "bob"))
-    engine.serve(chat("other"))
-    request = engine.submit(ann, **named("ann"), max_tokens=130)
+def test_all_ranks_store_the_user_beyond_shared_tokens_and_the_salt_everywhere(start, store):
+    """The shared tokens end inside a block, and the answer has a block of its own."""
+    engine, fields = start(ranks=2), named("ann", shared_tokens=300)
+    request = engine.submit(chat("ann"), cache_salt="team", max_tokens=130, **fields)
     engine.engine.settle()
-    engine.serve(bob, **named("bob"))
-    assert prompts.delete_user(store, "ann").kept > 0
-    assert [stored(engine, prompt) for prompt in (ann, bob)] == [HIT, HIT + 128]
-    assert prompts.delete_user(store, "bob") > 0
-    assert [stored(engine, x) for x in (ann, bob, chat("other"))] == [256, 256, HIT]
-    assert present(engine, request.all_token_ids) == present(engine, SYSTEM)
+    assert stored(engine, chat("ann"), "team") == HIT
+    assert store.namespaces() == [engine.side.client.namespace]  # none on the strong tier
+    assert prompts.delete_user(store, "ann") > 0
+    assert stored(engine, chat("ann"), "team") == len(SYSTEM)
+    assert present(engine, request.all_token_ids, "team") == present(engine, SYSTEM, "team")
+    prompts.delete_salt(store, "team")
+    assert present(engine, request.all_token_ids, "team") == 0
 
 
 @quick_routes
-def test_nothing_is_saved_before_its_record_or_without_it(start, monkeypatch):
-    engine, may_write = start(), threading.Event()
+def test_kv_from_the_engines_own_caches_gets_the_owner_of_the_request_that_saves_it(start, store):
+    engine = start()
+    engine.side.save_policy.is_enabled = False
+    engine.serve_warm(chat(1))
+    engine.side.save_policy.is_enabled = True
+    turn = chat(1) + tokens(128, "turn")
+    assert engine.serve_warm(turn, **named("ann")) == HIT
+    assert stored(engine, turn) == HIT + 128
+    prompts.delete_user(store, "ann")
+    assert present(engine, turn) == 0
 
-    def fail(*_):
-        may_write.wait()
-        raise UnavailableError("no quorum")
 
-    monkeypatch.setattr(SaveIndex, "write", fail)
-    monkeypatch.setattr(request_filing, "_ATTEMPTS_S_MAX", 0.0)
-    try:
-        requests = [engine.submit(chat(1), cache_salt="a"), engine.submit(chat(2), **named("ann"))]
-        engine.engine.step_until(lambda: all(request.is_finished() for request in requests))
-        engine.submit(unnamed := tokens(HIT + 1, "unnamed"))
-        engine.engine.step_until(lambda: stored(engine, unnamed) == HIT)
+@quick_routes
+def test_an_erased_system_prompt_is_stored_again_and_no_engine_loses_its_own_hits(start, store):
+    """Ann has stored the system prompt. Bob's turn is an orphan until Carl's request."""
+    engine = start()
+    for user in ("ann", "bob"):
+        engine.serve_warm(chat(user), **named(user))
+    engine.serve_warm(chat(1), cache_salt="other")
+    prompts.delete_user(store, "ann")
+    assert [present(engine, chat("ann")), stored(engine, chat("bob"))] == [0, 0]
+    engine.serve_warm(chat("carl"), **named("carl"))
+    engine.side.load_policy.is_enabled = False
+    assert engine.serve_warm(chat("bob"), **UNSAVED) == HIT
+    assert engine.serve_warm(chat(1), cache_salt="other") == HIT
+    engine.side.load_policy.is_enabled = True
+    assert engine.serve(chat("bob"), **UNSAVED) == HIT
+    assert stored(engine, chat("ann")) == len(SYSTEM)
+
+
+@direct_route
+def test_a_request_whose_only_step_precedes_its_lookup_stores_erased_blocks_again(start, store):
+    engine, may_find = start(), threading.Event()
+    engine.serve_warm(chat(1), **named("ann"))
+    prompts.delete_user(store, "ann")
+    find = engine.side.finder.find
+    engine.side.finder.find = lambda *args: may_find.wait(60) and find(*args)
+    request = engine.submit(chat(1), **named("bob"))
+    engine.engine.step()
+    may_find.set()
+    engine.side.states[request.request_id].pending.result()
+    engine.engine.settle()
+    assert stored(engine, chat(1)) == HIT
+    prompts.delete_user(store, "bob")
+    assert present(engine, chat(1)) == 0
+
+
+@tier_route
+def test_a_router_credits_a_conversation_only_while_its_system_prompt_is_stored(
+    start, store, monkeypatch
+):
+    def wait_for_credits(*expected):
+        credit = engine.engine.router.credit
+        engine.engine.step_until(lambda: (credit(chat("ann")), credit(chat("bob"))) == expected)
+
+    monkeypatch.setattr(host_index, "_CHECK_INTERVAL_S", 0.01)
+    engine = start(has_events=True)
+    for user in ("ann", "bob"):
+        engine.serve_warm(chat(user), **named(user))
+    wait_for_credits(HIT, HIT)
+    prompts.delete_user(store, "ann")
+    wait_for_credits(0, 0)
+    engine.serve_warm(chat("carl"), **named("carl"))
+    wait_for_credits(len(SYSTEM), HIT)
+
+
+@tier_route
+def test_a_row_that_depends_on_a_token_beyond_shared_tokens_has_the_user(start, store):
+    """With a draft model, a row has KV of the token after it."""
+    plain = start().engine.rows
+    rows = RowStore(plain.store, {0: plain.groups[0]}, 64, lookahead=1)
+    payloads = {Row(0, number): memoryview(bytes(64)) for number in range(HIT // 16)}
+    owners = RequestOwners.of(RequestParams(user="ann", shared_tokens=256), None)
+    assert rows.put(rows.names(chat(1), KeyExtras()), payloads, owners=owners)
+    assert rows.find(chat(1), KeyExtras()).tokens == HIT
+    prompts.delete_user(store, "ann")
+    assert rows.find(chat(1), KeyExtras()).tokens == 128
+
+
+@quick_routes
+def test_until_the_nodes_keep_owners_only_requests_without_one_are_saved(start, caplog):
+    engine = start()
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(ClusterMetadata, "keeps_owners", False)
+        salted = engine.submit(chat(1), cache_salt="a")
+        engine.serve_warm(chat(2), **named("ann"))
         assert (present(engine, chat(1), "a"), present(engine, chat(2))) == (0, 0)
+        assert "too old" in salted.response["kvorum"]["error"]
+        engine.serve(chat(3))
+        assert engine.serve(chat(3), **named("ann")) == HIT
+    engine.serve(chat(1), cache_salt="a")
+    assert stored(engine, chat(1), "a") == HIT
+    assert caplog.text.count("upgrade all members") == 1
+    assert "too slow or fail" not in caplog.text
+
+
+@quick_routes
+def test_a_worker_that_has_yet_to_learn_of_the_upgrade_fails_only_that_save(
+    start, monkeypatch, caplog
+):
+    engine = start()
+    monkeypatch.setattr(ClusterMetadata, "keeps_owners", False)
+    monkeypatch.setattr(engine.side, "refuses_owner", lambda *_: False)
+    engine.serve(chat(1), cache_salt="a")
+    engine.serve(chat(2))
+    assert (present(engine, chat(1), "a"), stored(engine, chat(2))) == (0, HIT)
+    assert "Traceback" not in caplog.text
+
+
+@direct_route
+def test_labels_that_cannot_be_written_delay_no_save_and_their_queue_is_limited(
+    start, monkeypatch, caplog
+):
+    may_write, labels = threading.Event(), []
+
+    def label(_index, _user, conversation, *_):
+        may_write.wait(60)
+        labels.append(conversation)
+
+    monkeypatch.setattr(prompts.ConversationIndex, "label", label)
+    monkeypatch.setattr(conversations, "_BACKLOG_MAX", 1)
+    engine = start()
+    try:
+        engine.serve(chat(1), **named("ann"))
+        for name in ("a", "b"):
+            engine.serve(chat(name), **named("ann", conversation=name))
+            assert stored(engine, chat(name)) == HIT
     finally:
         may_write.set()
-    engine.engine.settle()
-    assert (present(engine, chat(1), "a"), present(engine, chat(2))) == (0, 0)
+    engine.side._labels.close()
+    assert labels == ["a"]
+    assert "did not list a conversation" in caplog.text
 
 
 @direct_route
@@ -124,7 +233,6 @@ def test_the_command_erases_a_salt_with_its_pins_and_fails_for_nothing(start, st
     engine.serve(chat(1), cache_salt="other")
     pins = prompts.PinnedPrefixes(store, engine.side.client)
     eventually(lambda: [name[:8] for name in pins.read()] == ["request/"], "the pin")
-    assert "top secret" not in repr(records(store))
     code, result = erase("--cache-salt-file", "-", stdin=b"top secret \n")
     assert (code, "white space" in result["error"]["hint"]) == (3, True)
     code, result = erase("--cache-salt-file", "-", stdin="top secret\r\n\r\n".encode("utf-16"))
@@ -132,42 +240,6 @@ def test_the_command_erases_a_salt_with_its_pins_and_fails_for_nothing(start, st
     assert [present(engine, chat(1), salt) for salt in ("top secret", "other")] == [0, 4]
     code, result = erase("--cache-salt-file", "-", stdin=b"top secret")
     assert (code, "namespace invalidate" in result["error"]["message"]) == (3, True)
-
-
-@direct_route
-def test_a_full_index_deletes_blocks_before_their_records(start, store, monkeypatch):
-    engine, index = start(), SaveIndex(store)
-    for user in ("ann", "bob"):
-        engine.serve(tokens(HIT + 1, user), **named(user))
-    engine.side.client.pin(tokens(HIT + 1, "bob"))
-    fills = iter([True])
-    monkeypatch.setattr(saves, "SEGMENT_RECORDS", 2)
-    monkeypatch.setattr(saves, "SAVE_WINDOW_S", 0.0)
-    monkeypatch.setattr(SaveIndex, "_is_full", lambda _: next(fills, False))
-    index.compact()
-    assert [stored(engine, tokens(HIT + 1, user)) for user in ("ann", "bob")] == [0, HIT]
-    assert len(records(store)) == 1
-    engine.side.client.unpin(tokens(HIT + 1, "bob"))
-    assert prompts.delete_user(store, "bob") == 4
-    assert index.tags() == {}
-
-
-@direct_route
-def test_a_recorded_turn_is_erased_after_its_conversation_has_expired(start, store):
-    engine = start()
-    engine.serve(chat(1))
-    index = prompts.ConversationIndex(prompts.PinnedPrefixes(store, engine.side.client))
-    assert index.record("ann", "1", chat(1))
-    table = store.table("conversations", quota_bytes=1)
-    table.replace_all({entry.name: (entry.version, None) for entry in table.list()})
-    assert prompts.delete_user(store, "ann") == 4
-
-
-@pytest.mark.slow
-def test_requests_without_a_user_or_a_salt_do_not_open_the_index(start, store):
-    engine = start()
-    engine.serve(chat(1))
-    assert store.namespaces() == [engine.side.client.namespace]
 
 
 @pytest.mark.slow
@@ -197,30 +269,6 @@ def test_a_later_turn_without_a_user_protects_nothing_even_with_a_mark(start, st
 
 
 @pytest.mark.slow
-def test_users_that_have_stored_a_system_prompt_together_keep_it_for_each_other(start, store):
-    engine = start()
-    for user in ("ann", "bob"):
-        engine.submit(chat(user), **named(user))
-    engine.engine.settle()
-    prompts.delete_user(store, "ann")
-    assert [stored(engine, chat(user)) for user in ("ann", "bob")] == [256, HIT]
-    prompts.delete_user(store, "bob")
-    assert present(engine, chat("bob")) == 0
-
-
-@pytest.mark.slow
-def test_a_user_that_has_only_hit_keeps_the_blocks_and_inherits_them(start, store):
-    engine = start()
-    engine.serve(chat(1), **named("ann"))
-    engine.serve(chat(1), **named("bob"))
-    eventually(lambda: len(records(store)) == 2, "the record of a hit")
-    prompts.delete_user(store, "ann")
-    assert stored(engine, chat(1)) == HIT
-    prompts.delete_user(store, "bob")
-    assert present(engine, chat(1)) == 0
-
-
-@pytest.mark.slow
 def test_the_blocks_of_a_running_request_are_erased_on_every_host(start, store):
     """No end of the request is needed, as after a kill of its engine."""
     engine, other = start(), start(host="host-1")
@@ -233,49 +281,15 @@ def test_the_blocks_of_a_running_request_are_erased_on_every_host(start, store):
 
 
 @pytest.mark.slow
-def test_a_save_that_arrives_after_an_erasure_is_found_by_the_next(start, store):
-    engine = start()
-    request = engine.submit(chat("ann"), **named("ann"))
-    engine.engine.step_until(lambda: engine.side.states[request.request_id].filing)
-    eventually(lambda: records(store), "the record")
-    prompts.delete_user(store, "ann")
-    engine.engine.settle()
-    prompts.delete_user(store, "ann")
-    assert present(engine, chat("ann")) == 0
-
-
-@pytest.mark.slow
-def test_an_engine_does_not_save_erased_blocks_from_its_own_caches(start, store):
-    engine = start()
-    engine.serve(chat("ann"), **named("ann"))
-    prompts.delete_user(store, "ann")
-    assert engine.serve_warm(chat("ann")) > 0
-    assert present(engine, chat("ann")) == 0
-
-
-@pytest.mark.slow
 def test_a_named_conversation_is_listed_and_deleted_alone(start, store):
     engine = start()
     index = prompts.ConversationIndex(prompts.PinnedPrefixes(store, engine.side.client))
     for name in ("a", "b"):
-        engine.serve(chat(name), **named("ann", conversation=name))
+        engine.serve(chat(name), **named("ann", conversation=name, shared_tokens=256))
     eventually(lambda: len(index.conversations("ann")) == 2, "both conversations")
     index.delete_conversation("ann", "a")
     assert [stored(engine, chat(name)) for name in ("a", "b")] == [256, HIT]
     assert [one.id for one in index.conversations("ann")] == ["b"]
-
-
-@pytest.mark.slow
-def test_engines_merge_records_into_segments_that_are_erasable(start, store, monkeypatch):
-    monkeypatch.setattr(saves, "SEGMENT_RECORDS", 2)
-    engine, users = start(), [f"user-{number}" for number in range(5)]
-    for user in users:
-        engine.serve(chat(user), **named(user))
-    eventually(lambda: any(name.startswith("k/") for name in SaveIndex(store).tags()), "a segment")
-    for user in users:
-        assert stored(engine, chat(user)) == HIT
-        prompts.delete_user(store, user)
-    assert [present(engine, chat(user)) for user in users] == [0] * 5
 
 
 @pytest.mark.slow
@@ -296,21 +310,31 @@ def test_the_command_refuses_bad_input_without_showing_it(erase, flags):
 
 @pytest.mark.slow
 @direct_route
-@pytest.mark.parametrize("share", [0.5, 2.0], ids=["own limit", "refused writes"])
-def test_the_index_stays_within_its_quota_and_leaves_no_block_behind(
-    start, store, monkeypatch, share
-):
-    monkeypatch.setattr(saves, "_ARCHIVE_SHARE", share)
-    monkeypatch.setattr(saves, "SEGMENT_RECORDS", 4)
-    monkeypatch.setattr(saves, "SAVE_WINDOW_S", 0.0)
-    monkeypatch.setattr(saves, "ARCHIVE_QUOTA_BYTES", 16 << 10)
-    engine, chats = start(), [tokens(HIT + 1, number) for number in range(48)]
-    for prompt in chats:
-        engine.serve(prompt, cache_salt="salt")
-        SaveIndex(store).compact()
-    assert 0 < sum(present(engine, prompt, "salt") > 0 for prompt in chats) < len(chats)
-    prompts.delete_salt(store, "salt")
-    assert not any(present(engine, prompt, "salt") for prompt in chats)
+def test_other_salts_are_saved_and_kept_while_one_is_erased_repeatedly(start, store):
+    engine, chats = start(), [chat(number) for number in range(16)]
+    engine.serve(chat(1), cache_salt="leaving")
+    with ThreadPoolExecutor(1) as thread:
+        for prompt in chats:
+            erasure = thread.submit(prompts.delete_salt, store, "leaving")
+            engine.serve_warm(prompt, cache_salt="staying")
+            erasure.result()
+    assert [stored(engine, prompt, "staying") for prompt in chats] == [HIT] * len(chats)
+    assert present(engine, chat(1), "leaving") == 0
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("route", ["direct", "tier"])
+def test_a_user_and_a_salt_are_saved_while_the_members_are_down(route, tmp_path):
+    with (
+        LocalCluster(LocalSettings(zones=1, hosts=1)) as cluster,
+        both_routes.engines(route, cluster.endpoints, tmp_path) as start,
+    ):
+        engine = start()
+        engine.serve(chat(1))
+        engine.side.auditor.link.known_ledger()
+        cluster.kill_zone("a")
+        engine.serve(chat(2), cache_salt="team", **named("ann"))
+        assert engine.serve(chat(2), cache_salt="team") == HIT
 
 
 @pytest.mark.slow
