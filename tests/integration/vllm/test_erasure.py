@@ -111,7 +111,7 @@ def test_an_erased_system_prompt_is_stored_again_and_no_engine_loses_its_own_hit
         engine.serve_warm(chat(user), **named(user))
     engine.serve_warm(chat(1), cache_salt="other")
     prompts.delete_user(store, "ann")
-    assert [present(engine, chat("ann")), stored(engine, chat("bob"))] == [0, 0]
+    assert [stored(engine, chat(user)) for user in ("ann", "bob")] == [0, 0]
     engine.serve_warm(chat("carl"), **named("carl"))
     engine.side.load_policy.is_enabled = False
     assert engine.serve_warm(chat("bob"), **UNSAVED) == HIT
@@ -175,10 +175,9 @@ def test_until_the_nodes_keep_owners_only_requests_without_one_are_saved(start, 
     engine = start()
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(ClusterMetadata, "keeps_owners", False)
-        salted = engine.submit(chat(1), cache_salt="a")
+        engine.submit(chat(1), cache_salt="a")
         engine.serve_warm(chat(2), **named("ann"))
         assert (present(engine, chat(1), "a"), present(engine, chat(2))) == (0, 0)
-        assert "too old" in salted.response["kvorum"]["error"]
         engine.serve(chat(3))
         assert engine.serve(chat(3), **named("ann")) == HIT
     engine.serve(chat(1), cache_salt="a")

@@ -55,7 +55,6 @@ RETRY_STEPS: Final = 2
 """The step that is being planned, and the one in which vLLM asks again."""
 _OWN_WAITS: Final = frozenset({"WAITING", "WAITING_FOR_REMOTE_KVS", "PREEMPTED", "RUNNING"})
 """The statuses in which a request that gets no tokens waits for the cache, or for pages."""
-_UNERASABLE_ERROR: Final = "not saved, because a node is too old to erase a user or a cache salt"
 
 
 class EngineContext(NamedTuple):
@@ -371,7 +370,6 @@ class Planner(ABC, Generic[Found]):
         meta = access.metadata(self.client)
         if lookup.owners.private and meta is not None and not meta.keeps_owners:
             state.is_unerasable = True
-            state.error = state.error or _UNERASABLE_ERROR
         return state.is_unerasable
 
     def end_audit(self, state: RequestState[Found], audit: Audit) -> None:
