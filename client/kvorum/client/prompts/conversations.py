@@ -23,7 +23,8 @@ from kvorum.client.ops.calls import check_lease
 from kvorum.client.prompts.erasure import Erasure, Owner, Tally
 from kvorum.client.prompts.pins import PinnedPrefixes
 from kvorum.client.prompts.records import Id, decode_record, hashed_name, short_name
-from kvorum.client.prompts.saves import SaveIndex, SaveRecord, salt_name
+from kvorum.client.prompts.salts import recorded_salt_names, salt_name
+from kvorum.client.prompts.saves import SaveIndex, SaveRecord
 from kvorum.client.prompts.store import PromptStore
 from kvorum.client.prompts.tokenization import common_prefix
 from kvorum.client.prompts.users import delete_values
@@ -261,8 +262,13 @@ def delete_salt(store: PromptStore, cache_salt: str | bytes) -> Deletion:
     Raises:
         KvorumError: some data may remain; repeat the call.
     """
-    owner, tally = Owner(salt=salt_name(cache_salt)), Tally()
-    _delete_blocks(store, owner, store.namespaces(), tally, None)
+    names, tally = recorded_salt_names(cache_salt), Tally()
+    namespaces, errors = store.namespaces(), list[KvorumError]()
+    for name in names:
+        with _continuing(errors):
+            _delete_blocks(store, Owner(salt=name), namespaces, tally, None)
+    if errors:
+        raise errors[0]
     return tally.result()
 
 

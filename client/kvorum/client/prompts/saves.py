@@ -36,7 +36,6 @@ from kvorum.client.prompts.records import decode_record
 from kvorum.client.prompts.store import PromptStore
 from kvorum.client.types.results import NamedEntry
 from kvorum.core.errors import (
-    InvalidArgumentError,
     KvorumError,
     OverloadedError,
     QuotaError,
@@ -151,16 +150,6 @@ class Part(NamedTuple):
     name: str
     version: int
     records: list[SaveRecord]
-
-
-def salt_name(salt: object) -> str:
-    """Return a name for a cache salt from which neither it nor any block key follows."""
-    data = salt.encode(errors="surrogatepass") if isinstance(salt, str) else salt
-    if not isinstance(data, bytes) or not data:
-        raise InvalidArgumentError(
-            "the cache salt is empty or has the wrong type", field="salt", limit="text or bytes"
-        )
-    return hashlib.sha256(b"kvorum.salt-name.v1\0" + data).hexdigest()[:32]
 
 
 def name_tag(name: str) -> bytes:

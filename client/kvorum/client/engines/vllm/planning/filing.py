@@ -19,7 +19,8 @@ from kvorum.client.engines.vllm.planning.lookups import HitFinder
 from kvorum.client.engines.vllm.request_state import Filing, Found, Lookup, RequestState
 from kvorum.client.prompts import ConversationIndex, PinnedPrefixes, PromptStore
 from kvorum.client.prompts.records import hashed_name
-from kvorum.client.prompts.saves import SaveRecord, salt_name
+from kvorum.client.prompts.salts import salt_name
+from kvorum.client.prompts.saves import SaveRecord
 
 UNFILED_ERROR: Final = "not saved, because the users' index is unavailable"
 _VALID_S: Final = 60.0
