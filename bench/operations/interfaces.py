@@ -13,7 +13,7 @@ from typing import Any
 
 import hiredis
 
-from bench.operations.workload import BLOCK_TOKENS, CALL_S, Call, Interface, Prompt, require
+from bench.operations.workload import CALL_S, Call, Interface, Prompt, require
 from kvorum.client import AsyncClient, AsyncNamedValues, Client, NamedValues, prompts
 
 
@@ -114,19 +114,15 @@ class ErasingClient(PythonClient):
 
     def file_under_user(self, prompt: Prompt) -> None:
         """Store a prompt as vLLM's connector does for the user with the prompt's name."""
-        # ruff: disable[PLC0415]  # a baseline may lack the users' index
-        from kvorum.client.lowlevel.chains import ChainOps
+        # ruff: disable[PLC0415]  # a baseline may lack owners
+        from kvorum.client.ops.calls import writing_as
         from kvorum.client.prompts.records import hashed_name
-        from kvorum.client.prompts.saves import SaveIndex, SaveRecord
+        from kvorum.core.owners import pack_owner, user_tag, with_owner
         # ruff: enable[PLC0415]
 
-        chains = ChainOps(self._client)
-        keys = chains.keys(prompt.tokens, None)
-        slots = dict(zip(keys, chains.slots(keys), strict=True))
-        ends = range(BLOCK_TOKENS, len(prompt.tokens) + 1, BLOCK_TOKENS)
-        record = SaveRecord(self._client.namespace, 0.0, user=hashed_name(prompt.name, "user"))
-        SaveIndex(self._store).add(record.with_blocks(slots, ends))
-        self.store(prompt)()
+        owner = pack_owner(0, user_tag(hashed_name(prompt.name, "user"), "chat"))
+        with writing_as(with_owner("bench", owner)):
+            self.store(prompt)()
         self.settle()
 
 

@@ -89,7 +89,7 @@ class Worker:
         client = Client(self._endpoints, **arguments)
         client.connect(CALL_S)
         settle = partial(interfaces.wait_replicated, client)
-        has_erasure = importlib.util.find_spec("kvorum.client.prompts.saves") is not None
+        has_erasure = importlib.util.find_spec("kvorum.core.owners") is not None
         match name:
             case "gRPC":
                 kind = StrongGrpc if tier == "strong" else PlainGrpc

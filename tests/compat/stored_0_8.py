@@ -8,11 +8,9 @@ backup of "log", and have then added a tenant with the name of a removed one.
 import contextlib
 import json
 import time
-from unittest import mock
 
 from kvorum.client import Client, NamespacePolicy, prompts
 from kvorum.client.engines.vllm.key_layout import KeyLayout, RowLayout, parse_keys
-from kvorum.client.prompts import saves
 from kvorum.node.control.cluster.state import ClusterState
 from tests.compat import stored_0_2, stored_0_3, stored_0_6
 from tests.compat.stored_0_2 import CENTURY_S, TENANT, TOKEN, administer, prompt_store
@@ -64,25 +62,8 @@ def _tokens_flag(number):
     return "--tokens " + ",".join(map(str, prompt(number)[0]))
 
 
-def write_erasure_index(cluster):
-    """Only the index leads to the blocks, because the conversations are an engine's labels."""
-    strong = NamespacePolicy(tier="strong")
-    with prompt_store(cluster) as store, _client(cluster, "erased", strong) as client:
-        pins = prompts.PinnedPrefixes(store, client)
-        conversations = prompts.ConversationIndex(pins, ttl_s=CENTURY_S)
-        for number, user in USERS.items():
-            tokens, salt = prompt(number)[0], _salt(number)
-            assert client.store(*prompt(number), extras=salt).stored == 2
-            assert conversations.record(user, "chat", tokens, extras=salt)
-            conversations.label(user, "chat", pins.chains.keys(tokens, salt), 40)
-            if number == SALTED:
-                with mock.patch.object(saves, "SEGMENT_RECORDS", 1):  # when, but not how
-                    saves.SaveIndex(store).compact()
-        in_segment = [name.startswith("k/") for name in saves.SaveIndex(store).tags()]
-        assert in_segment.count(False) == 2 <= in_segment.count(True)
-
-
 def check_erasure_index(cluster):
+    """Only the index of 0.8.0 leads to these blocks: their conversations are an engine's labels."""
     with prompt_store(cluster) as store, _client(cluster, "erased") as client:
         conversations = prompts.ConversationIndex(prompts.PinnedPrefixes(store, client))
         assert [(chat.id, chat.tokens) for chat in conversations.conversations("ann")] == [
@@ -136,7 +117,7 @@ def check_model_account(cluster):
     assert round(total["supplied_tokens"] / total["saved_gpu_s"]) == 2_000
 
 
-WRITERS = (write_erasure_index, write_tool_variants, write_model_account)
+WRITERS = (write_tool_variants, write_model_account)
 STRONG_CHECKS = (check_erasure_index,)
 """The checks of what a backup holds. A restore gives new versions, so later variants miss."""
 CHECKS = (*STRONG_CHECKS, check_tool_variants, check_model_account)

@@ -125,7 +125,8 @@ class CacheServiceServicer(object):
 
     def Erase(self, request, context):
         """Removes the blocks of a cache salt, a user or a conversation in all of the tenant's namespaces,
-        except pinned ones. Send it to every member, and then with `on_hosts` to one of shard 0.
+        except pinned and strong ones. Send it to every member, and then with `on_hosts` to one of
+        shard 0.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -49,7 +49,8 @@ class CacheServiceStub:
     """Deletes blocks and their descendants in the same segment."""
     Erase: _grpc.UnaryUnaryMultiCallable[_cache_pb2.EraseRequest, _cache_pb2.EraseResponse]
     """Removes the blocks of a cache salt, a user or a conversation in all of the tenant's namespaces,
-    except pinned ones. Send it to every member, and then with `on_hosts` to one of shard 0.
+    except pinned and strong ones. Send it to every member, and then with `on_hosts` to one of
+    shard 0.
     """
     Touch: _grpc.UnaryUnaryMultiCallable[_cache_pb2.TouchRequest, _cache_pb2.TouchResponse]
     """Marks blocks as used and renews their lease."""
@@ -87,7 +88,8 @@ class CacheServiceAsyncStub(CacheServiceStub):
     """Deletes blocks and their descendants in the same segment."""
     Erase: _aio.UnaryUnaryMultiCallable[_cache_pb2.EraseRequest, _cache_pb2.EraseResponse]  # type: ignore[assignment]
     """Removes the blocks of a cache salt, a user or a conversation in all of the tenant's namespaces,
-    except pinned ones. Send it to every member, and then with `on_hosts` to one of shard 0.
+    except pinned and strong ones. Send it to every member, and then with `on_hosts` to one of
+    shard 0.
     """
     Touch: _aio.UnaryUnaryMultiCallable[_cache_pb2.TouchRequest, _cache_pb2.TouchResponse]  # type: ignore[assignment]
     """Marks blocks as used and renews their lease."""
@@ -152,7 +154,8 @@ class CacheServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_cache_pb2.EraseResponse, _abc.Awaitable[_cache_pb2.EraseResponse]]:
         """Removes the blocks of a cache salt, a user or a conversation in all of the tenant's namespaces,
-        except pinned ones. Send it to every member, and then with `on_hosts` to one of shard 0.
+        except pinned and strong ones. Send it to every member, and then with `on_hosts` to one of
+        shard 0.
         """
 
     @_abc_1.abstractmethod

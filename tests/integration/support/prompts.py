@@ -64,4 +64,4 @@ def delete_tail(client: Client, keys: Sequence[bytes], first_block: int) -> None
     """Delete the blocks of a chain from `first_block` on."""
     chains = ChainOps(client)
     blocks = list(zip(keys, chains.slots(keys), strict=True))
-    chains.delete_blocks(dict(blocks[first_block:]), set(), lambda: None)
+    chains.delete_blocks(dict(blocks[first_block:]), set())

@@ -93,7 +93,7 @@ def remove_blocks(server, body, is_removed=lambda stat: not stat.pinned):
     )
     slots = dict(zip(keys, chains.slots(keys), strict=True))
     removed = [x.key for x in chains.stat(keys) if x.reason is None and is_removed(x)]
-    chains.delete_blocks({key: slots[key] for key in removed}, set(), lambda: None)
+    chains.delete_blocks({key: slots[key] for key in removed}, set())
 
 
 def poll_if_needed(poll, state):

@@ -69,7 +69,7 @@ def test_the_tenth_similar_request_pins_all_that_a_hit_needs(start):
     keys, chains = pinned_context(engine).keys, engine.side.actions.contexts._pins.chains
     others = set(engine.side.finder.block_keys().saved(SYSTEM, KeyExtras())) - set(keys)
     slots = dict(zip([*keys, *others], chains.slots([*keys, *others]), strict=True))
-    chains.delete_blocks({key: slots[key] for key in others}, set(), lambda: None)
+    chains.delete_blocks({key: slots[key] for key in others}, set())
     assert engine.serve(chat()) >= PINNED
 
 

@@ -68,18 +68,15 @@ class ChainOps:
         """Return the slot of each block."""
         return self._known(keys).chain(b"").slots()
 
-    def stat_blocks(self, blocks: BlockSet, on_batch: Callable[[], None]) -> dict[bytes, BlockStat]:
+    def stat_blocks(self, blocks: BlockSet) -> dict[bytes, BlockStat]:
         """Describe those of the blocks that are present."""
         present = {}
         for known in self._batches(blocks):
             stats = self.run(partial(_stat, known))
             present.update({stat.key: stat for stat in stats if stat.reason is None})
-            on_batch()
         return present
 
-    def delete_blocks(
-        self, blocks: BlockSet, unconfirmed: set[str], on_batch: Callable[[], None]
-    ) -> None:
+    def delete_blocks(self, blocks: BlockSet, unconfirmed: set[str]) -> None:
         """Delete blocks; see `BlockOps.delete`. It tries every batch before it raises."""
         errors: list[KvorumError] = []
         for known in self._batches(blocks):
@@ -90,14 +87,25 @@ class ChainOps:
                 self.run(partial(_delete, known, unconfirmed))
             except (UnavailableError, DrainingError) as error:
                 errors.append(error)
-            on_batch()
         if errors:
             raise errors[0]
 
-    def logs_deletes(self) -> bool:
-        """Return whether every node that has missed a delete applies it before it serves."""
-        meta = self._client.core.operations.meta
-        return meta is not None and meta.home is not None
+    def unpin_blocks(self, blocks: BlockSet) -> None:
+        """Unpin blocks, whatever the registry says."""
+        for known in self._batches(blocks):
+            self.run(partial(_unpin, known))
+
+    def is_strong(self) -> bool:
+        """Return whether the namespace is on the strong tier."""
+        return self.run(AsyncDriver.begin)[0].strong
+
+    def cluster_digest(self) -> bytes:
+        """Return what identifies the client's cluster."""
+        return self.run(AsyncDriver.begin)[0].map_digest
+
+    def members_keep_owners(self) -> bool:
+        """Return whether any block of the cluster can have an owner."""
+        return self.run(AsyncDriver.begin)[0].members_keep_owners
 
     def _batches(self, blocks: BlockSet) -> Iterator[KnownKeys]:
         keys, slots = tuple(blocks), tuple(blocks.values())
@@ -123,3 +131,7 @@ def _stat(keys: KnownKeys, driver: AsyncDriver) -> Awaitable[list[BlockStat]]:
 
 def _delete(keys: KnownKeys, unconfirmed: set[str], driver: AsyncDriver) -> Awaitable[int]:
     return driver.delete(keys, None, 0, unconfirmed, in_bulk=True)
+
+
+def _unpin(keys: KnownKeys, driver: AsyncDriver) -> Awaitable[int]:
+    return driver.pin(keys, pinned=False)

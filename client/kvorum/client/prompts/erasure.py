@@ -1,64 +1,51 @@
-"""Deletes the KV that the users' index has for a user, a conversation or a cache salt.
+"""Removes the KV of a user, a conversation or a cache salt, with the pins that hold it.
 
-A user's blocks stay only if something shows that they are not that user's alone:
-
-- the record of another user, whose request has hit or stored them too;
-- the `shared_tokens` of the user's own request;
-- an operator's pin.
-
-What stays for another user is filed under that user, so that it goes with the last one. A request
-that names no user shows nothing, because it may be the same user's. For a salt, nothing stays.
+The nodes find the blocks that carry that owner. Others are *listed*: by `ConversationIndex.record`,
+or in the index of 0.8.0. Either way a user's blocks stay if an operator has pinned them, and every
+other pin that has an erased block ends. For a salt, nothing stays.
 """
 
 from __future__ import annotations
 
-import contextlib
-from collections import Counter, defaultdict
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections import Counter
+from collections.abc import Callable, Collection, Sequence
+from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
-from typing import Final, NamedTuple
+from functools import partial
+from typing import NamedTuple, TypeAlias
 
-from msgspec.structs import replace
-
-from kvorum.client.lowlevel.chains import BlockSet
+from kvorum.client.api.sync import Client
+from kvorum.client.lowlevel.chains import BlockSet, ChainOps
+from kvorum.client.ops.erasure import erase_on_hosts, erase_on_members
 from kvorum.client.ops.pins.entries import Entry, is_automatic, is_named
 from kvorum.client.prompts.pins import PinnedPrefixes
-from kvorum.client.prompts.saves import (
-    Lock,
-    Part,
-    SaveIndex,
-    SaveRecord,
-    Status,
-    key_tag,
-    name_tag,
-    split_tags,
-)
-from kvorum.client.types.results import BlockStat, Deletion
-from kvorum.core.errors import ArenaFullError
+from kvorum.client.prompts.saves import SaveRecord
+from kvorum.client.types.results import Deletion
+from kvorum.core import owners
 
-_WITNESSES_MAX: Final = 16
-"""Records of other users that are read for one block."""
-_PROMPT_END_TOKENS: Final = 256
-"""The end of a prompt, of which the next turn has a whole block even if its last tokens differ."""
-_REWRITES_MAX: Final = 64
-"""Parts that are rewritten between two renewals of the lock."""
+OpenPins: TypeAlias = Callable[[str], AbstractContextManager[PinnedPrefixes]]
+"""Opens the pins of a namespace."""
 
 
 class Owner(NamedTuple):
-    """Whose records to erase, by the names that they have. One of `user` and `salt` is set."""
+    """Whose data to erase, by hashed names. One of `user` and `salt` is set."""
 
     user: str = ""
     conversation: str = ""
     salt: str = ""
 
+    @property
+    def tag(self) -> int:
+        """What the nodes know it by."""
+        if self.salt:
+            return owners.salt_tag(self.salt)
+        return owners.user_tag(self.user, self.conversation)
+
     def has(self, record: SaveRecord) -> bool:
-        """Return whether a record is this owner's."""
+        """Return whether a record of 0.8.0 is this owner's."""
         if self.salt:
             return record.salt == self.salt
         return record.user == self.user and self.conversation in ("", record.conversation)
-
-
-_NO_HEIR: Final = Owner()
 
 
 @dataclass(slots=True)
@@ -76,183 +63,90 @@ class Tally:
         return Deletion(self.blocks, self.values, self.unconfirmed, self.recorded, self.kept)
 
 
-class Erasure:
-    """Erases one owner's records, while it holds the index's lock. It raises `KvorumError`."""
+def erase_owned(
+    client: Client, open_pins: OpenPins, owner: Owner, tally: Tally, namespace: str = ""
+) -> None:
+    """Erase the blocks that carry an owner in the client's cluster; raises `KvorumError`.
 
-    def __init__(self, index: SaveIndex, lock: Lock, owner: Owner, tally: Tally) -> None:
-        self._index = index
-        self._lock = lock
-        self._owner = owner
-        self._tally = tally
-        self._tags = index.tags()
-        self._parts: dict[str, Part] = {}
-        """Those that have records of the owner."""
-        tag = name_tag(owner.salt or owner.user)
-        for part in index.read(name for name, tags in self._tags.items() if tag in tags):
-            self._parts[part.name] = part
-            lock.renew()
-        self._left: dict[int, list[SaveRecord]] = {}
-        """By the `id` of each erased record, what remains of it."""
-
-    def namespaces(self) -> set[str]:
-        """Return those in which the owner has records."""
-        return {record.namespace for record in self._records()}
-
-    def renew(self) -> None:
-        """Keep the lock during the caller's own steps."""
-        self._lock.renew()
-
-    def erase(
-        self, pins: PinnedPrefixes, branches: Sequence[SaveRecord], in_use: Iterable[bytes]
-    ) -> bool:
-        """Delete the blocks of one namespace, and return whether all nodes have confirmed that.
-
-        Args:
-            pins: those of the namespace.
-            branches: further blocks of the owner, from the conversation index.
-            in_use: blocks that other users' branches have.
-        """
-        chains = pins.chains
-        filed = [record for record in self._records() if record.namespace == chains.namespace]
-        records = [*filed, *branches]
-        blocks: BlockSet = {key: slot for x in records for key, slot in x.blocks().items()}
-        present, registry = chains.stat_blocks(blocks, self._lock.renew), pins.entries()
-        kept: dict[bytes, Owner] = {}
-        if not self._owner.salt:
-            needed = self._used_by_others(chains.namespace, blocks)
-            for key in (*in_use, *_pinned(registry, present, records)):
-                needed.setdefault(key, _NO_HEIR)
-            kept = kept_blocks(records, needed)
-        own = {key: slot for key, slot in blocks.items() if key not in kept}
-        for store, name, pin in registry:
-            if not own.keys().isdisjoint(pin.keys):
-                pins.release(name, lambda _: True, store)
-                self._lock.renew()
-        failed: set[str] = set()
-        chains.delete_blocks(own, failed, self._lock.renew)
-        for record in filed:
-            self._settle(record, kept, is_confirmed=not failed)
-        unerased = {key for x in records if x.status != Status.ERASED for key in x.key_list()}
-        self._tally.blocks += len(own.keys() & present.keys())
-        self._tally.recorded += len(own.keys() & (unerased | present.keys()))
-        self._tally.kept += len(kept)
-        self._tally.unconfirmed |= failed
-        return not failed
-
-    def finish(self) -> None:
-        """Remove the records of the erased blocks. They go last, so that a repeat finds them."""
-        changed = []
-        for part in self._parts.values():
-            records = [left for x in part.records for left in self._left.get(id(x), [x])]
-            if records != part.records:
-                changed.append(part._replace(records=records))
-        for first in range(0, len(changed), _REWRITES_MAX):
-            # A full disk refuses a record that does not shrink. The old one has all its blocks.
-            with contextlib.suppress(ArenaFullError):
-                self._index.rewrite(changed[first : first + _REWRITES_MAX])
-            self._lock.renew()
-        self._lock.renew()  # without it, a merge might have hidden a record
-
-    def _records(self) -> list[SaveRecord]:
-        return [x for part in self._parts.values() for x in part.records if self._owner.has(x)]
-
-    def _used_by_others(self, namespace: str, keys: Collection[bytes]) -> dict[bytes, Owner]:
-        """Return blocks at which another user's hit has ended, or that one has stored too."""
-        wanted = {key_tag(key) for key in keys}
-        witnesses, used = Counter[bytes](), dict[bytes, Owner]()
-        for part in self._parts_with(wanted, witnesses):
-            for record in part.records:
-                is_other = record.user and record.status == Status.LIVE
-                if not is_other or record.namespace != namespace or self._owner.has(record):
-                    continue
-                if found := wanted & {key_tag(record.parent), key_tag(record.keys)}:
-                    witnesses.update(found)
-                    heir = Owner(record.user, record.conversation)
-                    used.update({x: heir for x in (record.parent, *record.key_list()) if x in keys})
-        return used
-
-    def _parts_with(self, wanted: set[bytes], witnesses: Counter[bytes]) -> Iterator[Part]:
-        """Yield the parts that have a wanted tag, while that has too few `witnesses`."""
-        yield from self._parts.values()
-        batch: list[str] = []
-        for name, tags in self._tags.items():
-            found = () if name in self._parts else wanted.intersection(split_tags(tags))
-            if any(witnesses[tag] < _WITNESSES_MAX for tag in found):
-                batch.append(name)
-            if len(batch) == _WITNESSES_MAX:
-                yield from self._index.read(batch)
-                batch = []
-            self._lock.renew()
-        yield from self._index.read(batch)
-
-    def _settle(
-        self, record: SaveRecord, kept: Mapping[bytes, Owner], *, is_confirmed: bool
-    ) -> None:
-        """File the blocks that stay under their heir, and decide what remains of their record."""
-        keys = record.key_list()
-        if inherited := [key for key in keys if key in kept]:
-            user, conversation, _ = kept[inherited[-1]]
-            if user or record.salt:
-                heirs = replace(record, user=user, conversation=conversation, status=Status.LIVE)
-                self._index.write(heirs.only(kept))
-        rest = record.only(set(keys).difference(inherited))
-        if rest.keys and not is_confirmed:
-            self._left[id(record)] = [replace(rest, status=Status.UNCONFIRMED)]
-        elif rest.keys and record.may_be_storing():
-            self._left[id(record)] = [replace(rest, status=Status.ERASED)]
-        else:
-            self._left[id(record)] = []
-
-
-def kept_blocks(records: Sequence[SaveRecord], needed: Mapping[bytes, Owner]) -> dict[bytes, Owner]:
-    """Return the blocks of a user's records that stay, each with the owner that inherits it.
-
-    They are the `needed` ones, the shared ones, and all that a hit on either passes.
+    The members come first. They hold the pins, which hosts would otherwise copy again.
     """
-    keys = [record.key_list() for record in records]
-    ends = [record.end_list() for record in records]
-    places = defaultdict[bytes, list[tuple[int, int]]](list)
-    pending = list(needed.items())
-    for number, record in enumerate(records):
-        for key, end in zip(keys[number], ends[number], strict=True):
-            places[key].append((number, end))
-            if end <= record.shared_tokens:
-                pending.append((key, _NO_HEIR))
-    kept: dict[bytes, Owner] = {}
-    kept_ends = [0] * len(records)
-    while pending:
-        key, heir = pending.pop()
-        for number, end in places.get(key, ()):
-            if end <= kept_ends[number]:
-                continue
-            for earlier, earlier_end in zip(keys[number], ends[number], strict=True):
-                if kept_ends[number] < earlier_end <= end and earlier not in kept:
-                    kept[earlier] = needed.get(earlier, heir)
-                    pending.append((earlier, heir))
-            kept_ends[number] = end
-            # A request that stores a part of its hit again has a parent after that part.
-            parent = records[number].parent
-            if any(parent_end <= end for _, parent_end in places.get(parent, ())):
-                pending.append((parent, heir))
-    return kept
+    chains = ChainOps(client)
+    if not chains.members_keep_owners():
+        return
+    counts, handled = Counter[str](), set[tuple[str, bytes]]()
+    is_repeated = True
+    while is_repeated:  # until no pin has ended
+        erased = chains.run(partial(erase_on_members, owner.tag, namespace))
+        counts.update({name: erased.count(name) for name in erased.blocks})
+        is_repeated = False
+        for name, remaining in erased.remaining.items():
+            new = {key: slot for key, slot in remaining.items() if (name, key) not in handled}
+            handled.update((name, key) for key in new)
+            if new:
+                with open_pins(name) as pins:
+                    counts[name] += _release_remaining(pins, new, owner, tally)
+                is_repeated = True
+    tally.unconfirmed |= erased.unconfirmed
+    try:
+        erased = chains.run(partial(erase_on_hosts, owner.tag, namespace))
+        tally.unconfirmed |= erased.unconfirmed
+        counts |= Counter({name: erased.count(name) for name in erased.blocks})  # the greater
+    finally:
+        tally.blocks += counts.total()
+        tally.recorded += counts.total()
 
 
-def _pinned(
-    registry: Sequence[Entry], present: Mapping[bytes, BlockStat], records: Sequence[SaveRecord]
-) -> set[bytes]:
-    """Return the blocks that an operator has pinned."""
-    registered = {key for entry in registry for key in entry.pin.keys}
-    pinned = {key for key, stat in present.items() if stat.pinned and key not in registered}
-    last_keys = {
-        key
-        for record in records
-        for key, end in zip(record.key_list(), record.end_list(), strict=True)
-        if end > record.prompt_tokens - _PROMPT_END_TOKENS
-    }
+def _release_remaining(pins: PinnedPrefixes, blocks: BlockSet, owner: Owner, tally: Tally) -> int:
+    """Unpin the blocks that must not stay. Strong ones have no pins, so delete and count them."""
+    is_strong = pins.chains.is_strong()
+    own = _end_pins(pins, blocks, owner, () if is_strong else blocks)
+    tally.kept += len(blocks) - len(own)
+    if is_strong:
+        pins.chains.delete_blocks(own, tally.unconfirmed)
+        return len(own)
+    pins.chains.unpin_blocks(own)  # a salt's may have pins without an entry
+    return 0
+
+
+def erase_listed(
+    pins: PinnedPrefixes, blocks: BlockSet, shared: Collection[bytes], owner: Owner, tally: Tally
+) -> set[bytes] | None:
+    """Delete blocks of one namespace, except a user's `shared` ones; raises `KvorumError`.
+
+    Returns:
+        Those that stay; None if a node has not confirmed the deletion.
+    """
+    present = pins.chains.stat_blocks(blocks)
+    unshared = {key: slot for key, slot in blocks.items() if owner.salt or key not in shared}
+    own = _end_pins(pins, unshared, owner, [key for key, stat in present.items() if stat.pinned])
+    failed: set[str] = set()
+    pins.chains.delete_blocks(own, failed)
+    tally.blocks += len(own.keys() & present.keys())
+    tally.recorded += len(own)
+    tally.kept += len(blocks) - len(own)
+    tally.unconfirmed |= failed
+    return None if failed else blocks.keys() - own.keys()
+
+
+def _end_pins(
+    pins: PinnedPrefixes, blocks: BlockSet, owner: Owner, pinned: Collection[bytes]
+) -> BlockSet:
+    """Return the blocks that no operator's pin protects, after ending all pins that have any."""
+    registry = pins.entries()
+    protected = set() if owner.salt else operators_blocks(registry, pinned)
+    own = {key: slot for key, slot in blocks.items() if key not in protected}
+    for store, name, pin in registry:
+        if not own.keys().isdisjoint(pin.keys):
+            pins.release(name, lambda _: True, store)
+    return own
+
+
+def operators_blocks(registry: Sequence[Entry], pinned: Collection[bytes]) -> set[bytes]:
+    """Return the blocks that an operator has pinned. `pinned` are some that the nodes have."""
+    found = set(pinned).difference(key for entry in registry for key in entry.pin.keys)
     for _, name, pin in registry:
-        pinned.update(pin.keys[: pin.external])
-        # A mark that includes the end of a user's prompt may be on that conversation's next turn.
-        is_operators = pin.names_no_user and (is_named(name) or last_keys.isdisjoint(pin.keys))
-        if is_operators or not is_automatic(name, pin):
-            pinned.update(pin.keys)
-    return pinned
+        found.update(pin.keys[: pin.external])
+        # A request without a user may be that user's next turn, unless it has named its pin.
+        if not is_automatic(name, pin) or (pin.names_no_user and is_named(name)):
+            found.update(pin.keys)
+    return found

@@ -8,7 +8,7 @@ import random
 import struct
 import threading
 import time
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
@@ -206,11 +206,6 @@ class PromptStore:
         """Internal: see `AsyncAdmin.key_salt`."""
         return self._call_admin(AsyncAdmin.key_salt)
 
-    def quota_bytes(self, table: Table) -> int:
-        """Internal: return a table's present quota, which an operator may have changed."""
-        name = table.client.namespace
-        return self._call_admin(lambda admin: admin.namespace(name)).policy.quota_bytes
-
     async def to_thread(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
         """Like `asyncio.to_thread`, but a slow cluster cannot fill the loop's default executor."""
         with self._lock:
@@ -314,17 +309,6 @@ class Table:
         """Return those of the values that exist. Only for the strong tier."""
         found = self._call_each(names, lambda values, name: values.get(name))
         return {name: value for name, value in zip(names, found, strict=True) if value is not None}
-
-    def replace_all(self, changes: Mapping[str, tuple[int, bytes | None]]) -> None:
-        """Replace each value that is at its version; None deletes it. Only for the strong tier."""
-
-        def change(values: AsyncNamedValues, name: str) -> Awaitable[NamedWrite]:
-            version, value = changes[name]
-            if value is None:
-                return values.delete(name, if_version=version)
-            return values.put(name, value, if_version=version)
-
-        self._call_each([*changes], change)
 
     def put(
         self,

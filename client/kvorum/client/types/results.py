@@ -542,7 +542,7 @@ class Deletion(int):
         values: the tool results, semantic entries and image features deleted.
         unconfirmed: nodes that did not confirm and may still hold data. Repeat the call until
             this has no members. Host nodes apply the deletion by themselves.
-        recorded: the blocks that the index had for deletion, also if they had been evicted. If
+        recorded: the deleted blocks, and the evicted ones that a conversation still listed. If
             this and `values` are 0, nothing was erased.
         kept: the user's blocks that stay, because they are shared.
     """

@@ -7,7 +7,7 @@ from typing import Final, NamedTuple
 
 from kvorum.client.engines.shared.request_params import RequestParams
 from kvorum.client.prompts.records import hashed_name
-from kvorum.client.prompts.saves import salt_name
+from kvorum.client.prompts.salts import salt_name
 from kvorum.core.owners import pack_owner, salt_tag, user_tag
 
 

@@ -17,8 +17,8 @@ from kvorum.node.member.context import ServiceContext
 from kvorum.node.member.service.strong_blocks import StrongBlocks
 from kvorum.v1 import cache_pb2
 
-PINNED_MAX: Final = 32_768
-"""Pinned blocks that the response to an erasure names."""
+REMAINING_MAX: Final = 32_768
+"""Blocks that the response to an erasure names."""
 
 
 class ErasureService:
@@ -55,14 +55,15 @@ class ErasureService:
         strong = list(filter(self._strong.is_strong, records))
         eventual = [record for record in records if not self._strong.is_strong(record)]
         await self._erase_eventual(eventual, request.tag, response)  # it needs no quorum
-        for name, count in (await self._strong.erase(strong, request.tag, context)).items():
-            response.namespaces.add(namespace=name, count=count, copies=1)
+        room = REMAINING_MAX - sum(len(found.remaining) for found in response.namespaces)
+        for name, blocks in (await self._strong.owned(strong, request.tag, room, context)).items():
+            response.namespaces.add(namespace=name, remaining=blocks)
         return response
 
     async def _erase_eventual(
         self, records: list[NamespaceRecord], tag: int, response: cache_pb2.EraseResponse
     ) -> None:
-        room, zones = PINNED_MAX, len(self._node.map_store.map.zones)
+        room, zones = REMAINING_MAX, len(self._node.map_store.map.zones)
         for record in records:
             # It continues after the caller's deadline, so that a repeated call has less to do.
             erased = await asyncio.shield(self._node.driver.apply(EraseOwner(record.id, tag)))
@@ -74,8 +75,8 @@ class ErasureService:
                 copies=min(record.policy.replicas, zones),
             )
             for key, slot in islice(erased.pinned, room):
-                found.pinned.add(key=key, slot=slot)
-            room -= len(found.pinned)
+                found.remaining.add(key=key, slot=slot)
+            room -= len(found.remaining)
 
     async def _erase_on_hosts(
         self, records: list[NamespaceRecord], tag: int, response: cache_pb2.EraseResponse

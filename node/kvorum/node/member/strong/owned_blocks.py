@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import AsyncIterator, Container
+from collections.abc import AsyncGenerator, Container
 from typing import Final
 
 from kvorum.consensus.machines.shard.manifests import PARTS, WRITE_ID_BYTES, Manifest, split_key
@@ -45,7 +45,7 @@ def owner_of(manifest: Manifest) -> bytes:
 
 async def blocks_with(
     context: StrongContext, namespaces: Container[int], tag: int
-) -> AsyncIterator[tuple[int, common_pb2.BlockRef]]:
+) -> AsyncGenerator[tuple[int, common_pb2.BlockRef], None]:
     """Yield the namespace and the name of each of this shard's blocks that an erasure covers."""
     for part in range(PARTS):
         manifests = context.group.machine.manifests  # a snapshot may replace it meanwhile
