@@ -8,8 +8,14 @@ import pytest
 
 from kvorum.cli import LocalCluster, LocalSettings
 from kvorum.client import MissReason
-from kvorum.client.prompts import ConversationIndex, PinnedPrefixes, PromptStore, SharedContexts
-from kvorum.core.errors import InvalidArgumentError, KvorumError
+from kvorum.client.prompts import (
+    ConversationIndex,
+    PinnedPrefixes,
+    PromptStore,
+    SharedContexts,
+    delete_salt,
+)
+from kvorum.core.errors import InvalidArgumentError, KvorumError, QuotaError
 from tests.integration.localities.blocks import BLOCK, compute, open_client, present, text
 from tests.integration.support.settling import eventually
 from tests.integration.support.usage import billed, flush
@@ -107,6 +113,41 @@ def test_a_context_made_of_one_users_turns_does_not_protect_them(index, pins, cl
     assert all(stat.pinned for stat in client.stat(tokens))
     index.delete_user("ann")
     assert (present(client, tokens), pins.names()) == (0, {})
+
+
+def test_an_expired_conversation_is_not_listed_but_still_erased(pins, client):
+    index = ConversationIndex(pins, ttl_s=0.001)
+    tokens = chat(index, client, "ann", "1", SYSTEM + text(2, 3))
+    eventually(lambda: not index.conversations("ann"))
+    index.delete_user("ann")
+    assert present(client, tokens) == 0
+
+
+def test_a_salt_erases_what_was_recorded_also_after_its_user(index, client, store):
+    salt, shared = store.name, {"shared_tokens": len(SYSTEM)}
+    first = chat(index, client, "ann", "1", SYSTEM + text(2, 3), extras=salt, **shared)
+    second = chat(index, client, "bob", "1", text(3, 2), extras=salt)
+    index.delete_user("ann")
+    assert present(client, first, salt) == 4
+    delete_salt(store, salt)
+    assert (present(client, first, salt), present(client, second, salt)) == (0, 0)
+
+
+def test_a_full_table_drops_only_expired_branches_without_cached_blocks(pins, client, monkeypatch):
+    index = ConversationIndex(pins, ttl_s=0.001)
+    cached = chat(index, client, "ann", "1", SYSTEM + text(2, 3))
+    assert index.record("bob", "1", SYSTEM + text(3, 3))
+    put, refusals = index._table.put, [QuotaError("the table is full")]
+
+    def refuse_once(*arguments, **options):
+        if refusals:
+            raise refusals.pop()
+        return put(*arguments, **options)
+
+    monkeypatch.setattr(index._table, "put", refuse_once)
+    assert index.record("cy", "1", text(4, 1))
+    assert len(entries(pins.store)) == 2 * 2
+    assert index.delete_user("ann") == len(cached) // BLOCK
 
 
 def test_concurrent_deletions_leave_nothing(index, client, store):

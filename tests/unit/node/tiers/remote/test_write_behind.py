@@ -8,16 +8,17 @@ import pytest
 
 from kvorum.core.errors import InvalidArgumentError
 from kvorum.core.keys import slot_of
+from kvorum.core.owners import pack_owner, salt_tag, user_tag
 from kvorum.node.engine.events.base import Condition, Miss, NamespaceRecord, Policy
 from kvorum.node.engine.events.blocks import ApplyNamespace, Delete
-from kvorum.node.tiers.remote.base import ColdName
+from kvorum.node.tiers.remote.base import ColdName, ColdValue
 from kvorum.node.tiers.remote.factory import open_store
 from kvorum.node.tiers.remote.store import RemoteStore, path_of
 from kvorum.node.tiers.remote.watermark import DeleteWatermark
 from kvorum.node.tiers.settings import RemoteSettings
 from tests.integration.support.settling import eventually_async
 from tests.unit.node.fake_node import OPAQUE, SPACE
-from tests.unit.node.tiers.blocks import payload
+from tests.unit.node.tiers.blocks import block, payload
 from tests.unit.node.tiers.tiered_driver import SIZE, TieredDriver, key, open_tiered
 
 
@@ -299,3 +300,31 @@ async def test_a_delete_waits_for_the_marker(tmp_path: Path) -> None:
     await first.tiers.sync()
     assert not first.tiers.needs_sync
     await first.tiers.close()
+
+
+async def test_an_erasure_deletes_objects_that_no_node_has(tmp_path: Path) -> None:
+    store = open_store(f"file://{tmp_path / 'objects'}", RemoteSettings())
+    owners = [
+        pack_owner(salt_tag("salt"), user_tag("ann", "trip")),
+        pack_owner(0, user_tag("ann", "taxes")),
+        pack_owner(salt_tag("salt"), user_tag("bob", "trip")),
+        b"",
+    ]
+    values = []
+    for number, owner in enumerate(owners):
+        made, parts = block(number, namespace=SPACE)
+        values.append(ColdValue(made._replace(owner=owner), parts))
+    assert await store.put(values, 20.0) == [None] * 4
+    node = await open_persistent(tmp_path, "node")
+
+    async def left_after(tag: int) -> list[bytes]:
+        await node.tiers.erase_remote(SPACE, tag)
+        found = await store.get([value.name for value in values], 20.0)
+        return [value.block.owner for value in found if value is not None]
+
+    assert await left_after(user_tag("ann", "taxes")) == [owners[0], *owners[2:]]
+    assert await left_after(user_tag("ann")) == owners[2:]
+    assert await left_after(salt_tag("salt")) == owners[3:]
+    node.driver.apply(ApplyNamespace(NamespaceRecord(SPACE, OPAQUE, Policy(2), 2, deleted=True)))
+    await eventually_async(lambda: not any(x.is_file() for x in (tmp_path / "objects").rglob("*")))
+    await node.tiers.close()

@@ -4,9 +4,16 @@ from __future__ import annotations
 
 import pytest
 
+from kvorum.core.checksum import crc32c
 from kvorum.core.errors import ChecksumError, TooLargeError
 from kvorum.node.engine.events.base import NamespaceId
-from kvorum.node.tiers.cold.segments.format import HEADER_BYTES_MAX, pack_record, read_header
+from kvorum.node.tiers.cold.segments.format import (
+    HEADER_BYTES_MAX,
+    pack_index,
+    pack_record,
+    read_header,
+    read_rows,
+)
 from kvorum.node.tiers.cold.segments.io import SCRATCH_BYTES
 from kvorum.node.tiers.settings import GRANULE_BYTES
 from tests.unit.node.tiers.blocks import block
@@ -78,3 +85,17 @@ def test_a_block_with_too_many_frames_is_refused() -> None:
         pack_record(huge, 1)
     assert caught.value.field == "frame_sizes"
     assert HEADER_BYTES_MAX <= SCRATCH_BYTES  # a header is read into the scratch buffer
+
+
+@pytest.mark.parametrize("owners", [(b"a" * 16, b"b" * 16), (b"", b"b" * 16)])
+@pytest.mark.parametrize("recoded", [(), (7, 9)])
+def test_owners_round_trip_in_headers_and_in_an_index(owners, recoded) -> None:
+    blocks = [block(at, ((10, 10),))[0]._replace(owner=owner) for at, owner in enumerate(owners)]
+    packed = [pack_record(made, at + 1, recoded) for at, made in enumerate(blocks)]
+    for record, header in packed:
+        assert read_header(memoryview(header)) == record
+        assert header[4] == (3 if record.block.owner else 2)  # 0.8.0 reads only version 2
+    index = pack_index((at, header) for at, (_, header) in enumerate(packed))
+    (found,) = read_rows(memoryview(index), crc32c(index))
+    assert [found.rows.block(at) for at in range(2)] == blocks
+    assert found.rows.recoded == [recoded] * 2

@@ -1,0 +1,74 @@
+"""An erasure reaches every copy, also on the drives of nodes that were away."""
+
+import pytest
+
+from kvorum.client import NamespacePolicy, Tls, prompts
+from tests.integration.edge.test_edges import TOKENS
+from tests.integration.hosts.fleet import MIB, MODEL, is_restored, new_fleet, prompt_of
+from tests.integration.hosts.test_pin_durability import is_absent
+from tests.integration.support.owners import owned_by
+from tests.integration.support.prompts import TIMEOUT_S, store
+from tests.integration.support.settling import eventually
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(400)]
+
+ANN, BOB, PINNED, LATER = (prompt_of(40, number) for number in range(4))
+
+
+def erase(fleet, user):
+    options = {
+        "token": TOKENS["alpha"],
+        "tls": Tls.from_files(**fleet.tls_files),
+        "timeout_s": TIMEOUT_S,
+    }
+    with prompts.PromptStore(fleet.cluster.endpoints, **options) as opened:
+        return prompts.delete_user(opened, user)
+
+
+def store_all(client):
+    for user, prompt in (("ann", ANN), ("bob", BOB), ("ann", PINNED)):
+        with owned_by(user):
+            store(client, prompt)
+    assert client.pin(PINNED.tokens) == 40
+
+
+def test_copies_on_hosts_and_drives_keep_their_owner(tmp_path):
+    with new_fleet(tmp_path, zones=1, hosts=2, disk_bytes=64 * MIB) as fleet:
+        with fleet.engines(0, 1, namespace="n") as (writer, reader):
+            store_all(writer)
+            eventually(lambda: is_restored(reader, ANN) and is_restored(reader, BOB))
+            fleet.wait_for_disk(1)
+        fleet.cluster.shut_down(["host-1"])
+        done = erase(fleet, "ann")
+        assert (done.kept, done.unconfirmed) == (40, ("host-1",))
+        fleet.cluster.kill("host-0")
+        for host in ("host-0", "host-1"):
+            fleet.cluster.restart(host)
+        with fleet.engines(0, 1, namespace="n") as engines:
+            for engine in engines:
+                eventually(lambda engine=engine: is_restored(engine, BOB))
+                eventually(lambda engine=engine: is_restored(engine, PINNED))
+                assert is_absent(engine, ANN)
+            assert erase(fleet, "bob").unconfirmed == ()
+            eventually(lambda: all(is_absent(engine, BOB) for engine in engines))
+
+
+def test_a_member_that_was_stopped_applies_an_erasure_to_its_drives(tmp_path):
+    """Method: it has the only copies, so that no peer could name the blocks."""
+    policy, away = NamespacePolicy(locality="writer"), "kvorum-a-0"
+    with (
+        new_fleet(tmp_path, hosts=0, disk_bytes=64 * MIB) as fleet,
+        fleet.client(namespace="n", fingerprint=MODEL, policy=policy, zone="a") as client,
+    ):
+        store_all(client)
+        fleet.cluster.shut_down([away])
+        assert erase(fleet, "ann").unconfirmed == (away,)
+        fleet.cluster.restart(away)
+        eventually(lambda: is_restored(client, BOB) and is_restored(client, PINNED))
+        assert is_absent(client, ANN)
+        with owned_by("ann"):
+            store(client, LATER)
+        fleet.cluster.shut_down([away])
+        fleet.cluster.restart(away)
+        eventually(lambda: is_restored(client, LATER) and is_restored(client, PINNED))
+        assert is_absent(client, ANN)
