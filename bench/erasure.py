@@ -10,11 +10,13 @@ import contextlib
 import copy
 import itertools
 import json
+import math
 import secrets
 import statistics
 import time
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 from unittest import mock
 
@@ -24,17 +26,20 @@ import numpy as np
 from bench.serving.systems import tree_cpu_s
 from kvorum.cli import LocalCluster, LocalSettings
 from kvorum.client import Client, ClientSettings, NamespacePolicy
-from kvorum.client.lowlevel.chains import ChainOps
+from kvorum.client.engines.shared.request_owners import RequestOwners
+from kvorum.client.engines.shared.request_params import RequestParams
+from kvorum.client.ops.calls import writing_as
 from kvorum.client.prompts import PromptStore, delete_user
-from kvorum.client.prompts.records import hashed_name
-from kvorum.client.prompts.saves import SaveIndex, SaveRecord
+from kvorum.core.owners import with_owner
 from tests import machine_lock
 from tests.integration.vllm import direct_engine, fake_scheduler
 from tests.integration.vllm.fakes import PAGE_TOKENS, FakeBlocks, FakeCache, FakePage, FakeRequest
 
 _BLOCK = direct_engine.BLOCK
 _PROMPT_TOKENS = 313 * _BLOCK - 1
-"""The answer's first token completes a block, so a record is written twice, as for a long one."""
+"""The answer's first token completes a block, so a request has two saves, like a long one."""
+_PROMPT_BLOCKS = _PROMPT_TOKENS // _BLOCK
+_LOOKUPS_PER_SAVE = 25
 _NEW_TOKENS = 1_024
 _PAGES = 16_384
 _USERS = 1_000
@@ -155,10 +160,43 @@ def open_engine(cluster: LocalCluster) -> direct_engine.Engine:
     )
 
 
+def store_prompt(client: Client, seed: int, user: str) -> int:
+    """Store a new prompt of a user as the connector does; return how many blocks were refused."""
+    tokens = np.random.default_rng(seed).integers(50_000, size=_PROMPT_BLOCKS * _BLOCK)
+    owner = RequestOwners.of(RequestParams(user=user), None).private
+    with writing_as(with_owner("bench", owner)):
+        result = client.store(tokens, [bytes(64)] * _PROMPT_BLOCKS, deadline_s=_START_S / 2)
+    return _PROMPT_BLOCKS - result.stored
+
+
+def probe(clients: Sequence[Client], is_done: Callable[[], bool]) -> dict[str, Any]:
+    """Send lookups and another user's saves to the hosts in turn, and return their worst times."""
+    lookups_s, saves_s, refused = [], [], 0
+    tokens = list(range(_BLOCK))
+    for client in clients:
+        client.store(tokens, [bytes(64)])
+    for number in itertools.count():
+        client, started_s = clients[number % len(clients)], time.monotonic()
+        if number % _LOOKUPS_PER_SAVE:
+            client.lookup(tokens, budget_s=10.0, lease_s=0)
+            lookups_s.append(time.monotonic() - started_s)
+        else:
+            refused += store_prompt(client, secrets.randbits(63), "other")
+            saves_s.append(time.monotonic() - started_s)
+        if lookups_s and is_done():
+            break
+        time.sleep(0.002)
+    return {
+        "longest_lookup_ms": round(1000 * max(lookups_s), 1),
+        "saves": len(saves_s),
+        "longest_save_ms": round(1000 * max(saves_s), 1),
+        "refused_blocks": refused,
+    }
+
+
 def erasure_time(cluster: LocalCluster, blocks: int) -> dict[str, Any]:
-    """Store one user's prompts on all hosts, and time their erasure."""
+    """Store prompts on all hosts, and time the erasure of the user who has a tenth of them."""
     fingerprint = direct_engine.session_of("erased", "writer").fingerprint
-    random, size = np.random.default_rng(2), _PROMPT_TOKENS // _BLOCK
     with contextlib.ExitStack() as stack:
         store = stack.enter_context(PromptStore(cluster.endpoints, timeout_s=_START_S))
         clients = [
@@ -173,23 +211,22 @@ def erasure_time(cluster: LocalCluster, blocks: int) -> dict[str, Any]:
             )
             for host in cluster.hosts
         ]
-        for first, client in zip(range(0, blocks, size), itertools.cycle(clients)):
-            count, chains = min(size, blocks - first), ChainOps(client)
-            tokens = random.integers(50_000, size=count * _BLOCK)
-            keys = chains.keys(tokens, None)
-            record = SaveRecord("erased", 0.0, user=hashed_name("erased", "user"))
-            slots = dict(zip(keys, chains.slots(keys), strict=True))
-            SaveIndex(store).add(record.with_blocks(slots, range(_BLOCK, len(tokens) + 1, _BLOCK)))
-            client.store(tokens, [bytes(64)] * count, deadline_s=_START_S / 2)
-        time.sleep(1.0)  # for the hosts' listings, by which the erasure counts
+        for number in range(math.ceil(blocks / _PROMPT_BLOCKS)):
+            turn, host = divmod(number, len(clients))
+            store_prompt(clients[host], number, f"user-{turn % 10}")
+        time.sleep(5.0)  # for the hosts' listings
+        ends_s = time.monotonic() + 5.0
+        before = probe(clients, lambda: time.monotonic() > ends_s)
         started_s = time.monotonic()
-        deletion = delete_user(store, "erased")
+        erasing = stack.enter_context(ThreadPoolExecutor(1)).submit(delete_user, store, "user-0")
+        during = probe(clients, erasing.done)
         seconds = time.monotonic() - started_s
     return {
-        "erased_blocks": int(deletion),
-        "recorded_blocks": deletion.recorded,
-        "unconfirmed": deletion.unconfirmed,
+        "erased_blocks": int(erasing.result()),
+        "unconfirmed": erasing.result().unconfirmed,
         "seconds": round(seconds, 2),
+        "before": before,
+        "during": during,
     }
 
 
@@ -197,12 +234,13 @@ def erasure_time(cluster: LocalCluster, blocks: int) -> dict[str, Any]:
 @click.option("--rounds", default=5, show_default=True, help="Rounds of each kind of request.")
 @click.option("--requests", default=300, show_default=True, help="Requests per round.")
 @click.option("--rate", default=100.0, show_default=True, help="Requests per second.")
-@click.option("--blocks", default=100_000, show_default=True, help="Blocks to erase.")
+@click.option("--blocks", default=6_000_000, show_default=True, help="A tenth of them is erased.")
 def main(rounds: int, requests: int, rate: float, blocks: int) -> None:
     """Print one line of JSON for each kind of request, and one for the erasure."""
-    # Busy polling would count idle time as work.
-    flags = {"poll-s": "0"}
-    settings = LocalSettings(hosts=2, memory_bytes=512 << 20, start_s=_START_S, node_flags=flags)
+    # Each host gets half of the blocks, of which each takes 512 bytes, and as much of the index.
+    size_bytes = (512 + blocks // 3_000) << 20
+    flags = {"poll-s": "0", "index-max": str(size_bytes)}  # busy polling would count as work
+    settings = LocalSettings(hosts=2, memory_bytes=size_bytes, start_s=_START_S, node_flags=flags)
     with (
         LocalCluster(settings) as cluster,
         mock.patch.object(direct_engine.Rank, "compute", _compute_nothing),
@@ -210,7 +248,8 @@ def main(rounds: int, requests: int, rate: float, blocks: int) -> None:
     ):
         for costs in request_costs(cluster, rounds, requests, rate) if rounds else ():
             print(json.dumps(costs), flush=True)
-        print(json.dumps(erasure_time(cluster, blocks)))
+        if blocks:
+            print(json.dumps(erasure_time(cluster, blocks)))
 
 
 if __name__ == "__main__":

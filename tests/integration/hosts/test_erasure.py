@@ -55,7 +55,7 @@ def test_copies_on_hosts_and_drives_keep_their_owner(tmp_path):
 
 def test_a_member_that_was_stopped_applies_an_erasure_to_its_drives(tmp_path):
     """Method: it has the only copies, so that no peer could name the blocks."""
-    policy, away = NamespacePolicy(locality="writer"), "kvorum-a-0"
+    policy, away = NamespacePolicy(locality="writer", replicas=1), "kvorum-a-0"
     with (
         new_fleet(tmp_path, hosts=0, disk_bytes=64 * MIB) as fleet,
         fleet.client(namespace="n", fingerprint=MODEL, policy=policy, zone="a") as client,

@@ -17,11 +17,14 @@ from typing import NamedTuple
 import pytest
 
 from kvorum.client import Client, NamespacePolicy
+from kvorum.client.prompts import PromptStore, delete_user
+from kvorum.core.errors import ProtocolVersionError
 from kvorum.core.limits import PROTOCOL_LEVEL
 from kvorum.tools.local.ports import free_ports
 from tests.integration.operations import host_client, rollback_data
 from tests.integration.operations.guide import Shell, sections
 from tests.integration.operations.traffic import credentials
+from tests.integration.support.owners import owned_by
 from tests.integration.support.prompts import TIMEOUT_S
 from tests.integration.support.release import NEWEST, extract_release
 from tests.integration.support.settling import eventually
@@ -116,6 +119,24 @@ class Hosts:
             tokens = host_client.prompt_of(3).tokens
             on_new.delete(tokens)
             eventually(lambda: not on_old.lookup(tokens, budget_s=TIMEOUT_S).tokens, "the delete")
+            self._check_erasure(on_new, on_old)
+
+    def _check_erasure(self, on_new, on_old):
+        """The old host gets no block that it could not erase, and serves on after an erasure."""
+        owned = host_client.prompt_of(4)
+        with owned_by("ann"):
+            with pytest.raises(ProtocolVersionError):
+                on_old.store(owned.tokens, owned.kv, deadline_s=TIMEOUT_S)
+            host_client.store(on_new, 4)
+        host_client.store(on_new, 5)
+        host_client.load(on_old, 5)
+        assert not on_old.fetch(on_old.lookup(owned.tokens, budget_s=TIMEOUT_S)).tokens
+        options = credentials(self._shell.directory / "prod")
+        endpoint = self._shell.address(7411)
+        with PromptStore(endpoint, token=options["token"], tls=options["tls"]) as store:
+            deletion = delete_user(store, "ann")
+        assert (deletion, deletion.unconfirmed) == (2, ())
+        assert host_client.store(on_old, 6) == "gpu-1"
 
     def start(self, *names, python_path=""):
         for name in names:

@@ -14,10 +14,12 @@ from kvorum.consensus.machines.shard.commands import Condition, Ownership, slot_
 from kvorum.core.errors import InvalidArgumentError
 from kvorum.core.keys import named_slot
 from kvorum.core.limits import SLOTS
+from kvorum.core.owners import pack_owner, with_owner
 from kvorum.node.member.backup import export
 from kvorum.node.member.backup.export import PageExport
 from kvorum.node.member.backup.restore import EntryImport
 from kvorum.node.member.strong.named_values import ValueName
+from kvorum.node.member.strong.owned_blocks import blocks_with
 from kvorum.node.member.strong.payload import PayloadId
 from kvorum.v1.backup_pb2 import (
     CatalogNamespace,
@@ -87,6 +89,18 @@ async def test_a_lost_payload_is_named_and_the_rest_is_exported(
         await zones[0].store.remove([PayloadId(manifest.write_id, 0)])
         lost, kept, _ = await page(zones, local=local)
         assert (lost.missing.key, kept.chunk.data) == (KEY, b"kept")
+
+
+async def test_a_restored_block_keeps_its_owner(tmp_path: Path) -> None:
+    owners = [b"", pack_owner(7, 0), pack_owner(0, 9 << 16 | 1), pack_owner(7, 9 << 16 | 2)]
+    async with Zones(tmp_path / "old", 1) as old, Zones(tmp_path / "new", 1) as new:
+        for key, owner in enumerate(owners):
+            stored = item(b"x", bytes([key]) * 64), b"x"
+            await put(old[0], stored, writer=with_owner("w", owner))
+        await restore(new, [one.chunk for one in await page(old) if one.HasField("chunk")])
+        for tag, keys in ((7, {1, 3}), (9 << 16, {2, 3}), (9 << 16 | 2, {3})):
+            found = blocks_with(new[0].tier.context, {NAMESPACE.number}, tag)
+            assert {block.key[0] async for _, block in found} == keys
 
 
 async def test_a_restored_value_expires_at_its_original_time(tmp_path: Path) -> None:

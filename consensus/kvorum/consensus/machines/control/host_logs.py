@@ -142,10 +142,10 @@ class _Log:
     def _replace_oldest(self, action: Action) -> None:
         """Replace the oldest 64th of the changes with one that has no keys.
 
-        Its timestamp leaves out the deletes, which members also get from each other.
+        Its timestamp leaves out deletes and erasures, which members also get in other ways.
         """
         oldest = self.changes[: len(self.changes) // 64 + 2]
-        clocks = (change.clock for change in oldest if change.action is not Action.DELETE)
+        clocks = (one.clock for one in oldest if one.action not in (Action.DELETE, Action.ERASE))
         clock, last = max(clocks, default=0), oldest[-1]
         self.drop_until(last.number)
         self.changes.insert(0, HostChange(*last.name, action, clock=clock, number=last.number))
