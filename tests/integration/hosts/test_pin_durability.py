@@ -9,10 +9,20 @@ import pytest
 
 from kvorum.client import NamespacePolicy
 from kvorum.core.errors import OverloadedError
-from tests.integration.hosts.fleet import BLOCK_BYTES, MIB, MODEL, is_restored, new_fleet, prompt_of
+from tests.integration.hosts.fleet import (
+    BLOCK_BYTES,
+    MIB,
+    MODEL,
+    home_of,
+    is_restored,
+    new_fleet,
+    prompt_of,
+    wait_found,
+)
 from tests.integration.hosts.test_members_as_holders import pinned_copies
 from tests.integration.support.prompts import store
 from tests.integration.support.settling import eventually
+from tests.integration.support.usage import admin_token
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 THREE_COPIES = NamespacePolicy(replicas=3)
@@ -132,6 +142,23 @@ def test_pins_of_many_times_the_members_arena_outlast_a_kill_of_the_whole_cluste
         with fleet.engines(0, namespace=engine.namespace) as (engine,):
             for prompt in prompts:
                 eventually(partial(is_restored, engine, prompt))
+
+
+def test_an_operator_pins_more_than_the_members_arena_without_a_host_node(tmp_path):
+    """The tenant's own token has an "@" too, and must not cost it its host node."""
+    prompt, tenants = prompt_of(600, 10), {"alpha": "a-tenant@with-a-long-token"}
+    with new_fleet(tmp_path, ["--memory=16MiB"], hosts=1, zones=1, tenants=tenants) as fleet:
+        options = {"namespace": "kv", "fingerprint": MODEL}
+        with (
+            fleet.client(token=tenants["alpha"], **options) as engine,
+            fleet.client(token=f"alpha@{admin_token(fleet.cluster)}", **options) as operator,
+        ):
+            assert (home_of(engine), home_of(operator)) == ("host-0", None)
+            store(engine, prompt)
+            wait_found(operator, prompt)
+            assert operator.pin(prompt.tokens) == 600
+            fleet.cluster.kill("host-0")
+            eventually(partial(is_restored, operator, prompt))
 
 
 def test_a_member_serves_and_refills_pins_of_many_times_its_arena(tmp_path):
