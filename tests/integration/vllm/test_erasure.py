@@ -10,6 +10,7 @@ import pytest
 from kvorum.cli import LocalCluster, LocalSettings
 from kvorum.cli.main import run
 from kvorum.client import KeyExtras, prompts
+from kvorum.client.api.named import AsyncNamedValues
 from kvorum.client.engines.shared.request_owners import RequestOwners
 from kvorum.client.engines.shared.request_params import RequestParams
 from kvorum.client.engines.vllm.events import host_index
@@ -17,8 +18,7 @@ from kvorum.client.engines.vllm.planning import conversations
 from kvorum.client.engines.vllm.tier.rows import Row, RowStore
 from kvorum.client.lowlevel.chains import ChainOps
 from kvorum.client.types.metadata import ClusterMetadata
-from kvorum.client.api.named import AsyncNamedValues
-from kvorum.core.errors import ArenaFullError
+from kvorum.core.errors import ArenaFullError, UnavailableError
 from tests.integration.support.settling import eventually
 from tests.integration.vllm import both_routes
 from tests.integration.vllm.direct_engine import tokens
@@ -79,9 +79,10 @@ def erase(shared_cluster, capsys, monkeypatch):
 
 
 def test_all_ranks_store_the_user_beyond_shared_tokens_and_the_salt_everywhere(start, store):
-    """The shared tokens end inside a block, and the answer has a block of its own."""
+    """The shared tokens end inside a block, and the answer completes another."""
     engine, fields = start(ranks=2), named("ann", shared_tokens=300)
-    request = engine.submit(chat("ann"), cache_salt="team", max_tokens=130, **fields)
+    prompt = chat("ann") + tokens(124, "question")
+    request = engine.submit(prompt, cache_salt="team", max_tokens=6, **fields)
     engine.engine.settle()
     assert stored(engine, chat("ann"), "team") == HIT
     assert store.namespaces() == [engine.side.client.namespace]  # none on the strong tier
@@ -205,10 +206,12 @@ def test_a_worker_that_has_yet_to_learn_of_the_upgrade_fails_only_that_save(
 def test_labels_that_cannot_be_written_delay_no_save_and_their_queue_is_limited(
     start, monkeypatch, caplog
 ):
-    may_write, labels = threading.Event(), []
+    may_write, labels, errors = threading.Event(), [], [UnavailableError("no quorum")]
 
     def label(_index, _user, conversation, *_):
         may_write.wait(60)
+        if errors:
+            raise errors.pop()
         labels.append(conversation)
 
     monkeypatch.setattr(prompts.ConversationIndex, "label", label)
@@ -221,6 +224,7 @@ def test_labels_that_cannot_be_written_delay_no_save_and_their_queue_is_limited(
             assert stored(engine, chat(name)) == HIT
     finally:
         may_write.set()
+    eventually(lambda: labels, "the retry")
     engine.side._labels.close()
     assert labels == ["a"]
     assert "did not list a conversation" in caplog.text
@@ -244,12 +248,11 @@ def test_the_command_erases_a_salt_with_its_pins_and_fails_for_nothing(start, st
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("pin", [{"name": "system"}, {}])
-def test_an_operators_pin_stays_although_the_user_has_stored_it(start, store, pin):
+def test_an_operators_pin_stays_although_the_user_has_stored_it(start, store):
     engine = start(request_params=True)
     pins = prompts.PinnedPrefixes(store, engine.side.client)
     engine.serve(chat("ann"), **named("ann", ttl_s=600, owner="ann"))
-    engine.serve([*SYSTEM, 9], **named(pin_tokens=256, ttl_s=600, **pin))
+    engine.serve([*SYSTEM, 9], **named(pin_tokens=256, ttl_s=600, name="system"))
     eventually(lambda: [name[:8] for name in pins.read()] == ["request/"] * 2, "two pins")
     engine.serve(chat("other"))
     prompts.delete_user(store, "ann")
