@@ -678,6 +678,6 @@ class Scheduler(Planner[Hit]):
 
 def _page_table(output: Any, request: Request) -> list[int]:
     """Return the pages of a request in the step that `output` describes."""
-    table: list[int]
-    (table,) = output.kv_connector_block_state.get_block_ids(request.request_id)
+    tables: Sequence[list[int]] = output.kv_connector_block_state.get_block_ids(request.request_id)
+    (table,) = tables
     return table
