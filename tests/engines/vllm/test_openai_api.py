@@ -12,6 +12,7 @@ import pytest
 
 from examples import openai_chat
 from kvorum.client.prompts import wrap_openai
+from kvorum.client.prompts.salts import is_unsaved
 from kvorum.tools.local.ports import free_ports
 from tests.engines.environments import ROOT
 from tests.integration.prompts.fake_vllm import CALL, FakeVllm
@@ -223,6 +224,16 @@ class TestHook:
         red, blue = salts("sk-1.red"), salts("sk-2.blue")
         assert len(red) == len(blue) == served
         assert (len(set(red)), len({*red, *blue})) == (1, 2)
+
+    @pytest.mark.parametrize(
+        ("path", "fields"),
+        [("/embeddings", {}), ("/rerank", {}), ("/completions", {"use_beam_search": True})],
+    )
+    def test_a_request_whose_user_vllm_drops_is_not_saved(self, server, proxy, path, fields):
+        before = len(server.requests)
+        with contextlib.suppress(openai.APIStatusError):
+            post(proxy, path, user="ann", **ROUTES[path], **fields)
+        assert [is_unsaved(sent["cache_salt"]) for sent in server.requests[before:]] == [True]
 
     @pytest.mark.parametrize(
         "route", ["vllm", "openai", "openai_passthrough", "mistral", "anthropic"]

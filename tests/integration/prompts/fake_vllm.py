@@ -49,7 +49,10 @@ class FakeVllm(ThreadingHTTPServer):
 
     @property
     def params(self):
-        return self.requests[-1].get("kv_transfer_params", {}).get("kvorum", {})
+        """The connector's parameters in the last request, which must have them in both places."""
+        params = self.requests[-1].get("kv_transfer_params", {}).get("kvorum", {})
+        assert json.loads(self.requests[-1].get("vllm_xargs", {}).get("kvorum", "{}")) == params
+        return params
 
     @property
     def pinned(self):

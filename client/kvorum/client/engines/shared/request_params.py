@@ -1,4 +1,4 @@
-"""What a request may put in `kv_transfer_params["kvorum"]`; see docs/guides/openai.md."""
+"""What a request may tell the connector, under the key `kvorum`; see docs/guides/openai.md."""
 
 from __future__ import annotations
 

@@ -27,6 +27,7 @@ class Request(Protocol):
         lora_request: a `LoRARequest` or None.
         mm_features: its media, each with an `identifier` and an `mm_position`.
         resumable: whether its input arrives as a stream.
+        sampling_params: a `SamplingParams`, with the caller's `extra_args`; None for pooling.
         kv_transfer_params: from its caller, and so of any type.
         shared_prefix_boundary: where it leaves a cached prefix, for recurrent state; or 0.
         block_hashes: vLLM's own, one for each complete page.
@@ -46,6 +47,7 @@ class Request(Protocol):
     mm_features: Sequence[Any]
     prompt_embeds: object
     resumable: bool
+    sampling_params: Any
     kv_transfer_params: object
     trace_headers: Mapping[str, str] | None
     shared_prefix_boundary: int

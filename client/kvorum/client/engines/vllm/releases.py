@@ -66,7 +66,7 @@ NEEDS: Final = {
     "v1.kv_cache_interface:KVCacheSpec": "dcp_sharded",
     "v1.request:Request": "all_token_ids cache_salt kv_transfer_params lora_request mm_features "
     "num_preemptions prompt_embeds resumable trace_headers _block_hasher block_hashes "
-    "update_block_hashes priority",
+    "update_block_hashes priority sampling_params",
 }
 """Classes of vLLM, and the attributes of each that both routes use."""
 TIER_NEEDS: Final = {

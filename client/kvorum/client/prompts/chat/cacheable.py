@@ -10,7 +10,9 @@ from typing import Any, Final
 
 import msgspec
 
-from kvorum.client.prompts.chat.marks import Json, kvorum_params, metadata_of
+from kvorum.client.prompts.chat.marks import metadata_of
+from kvorum.client.prompts.chat.params import Json, kvorum_params
+from kvorum.client.prompts.salts import is_unsaved
 from kvorum.client.prompts.schemas import compile_schema
 from kvorum.core.errors import InvalidArgumentError
 
@@ -40,6 +42,8 @@ def is_ordinary(body: Mapping[str, Any]) -> bool:
     if not (body.get("model") and body.get("messages")):
         return False
     if any(map(body.get, _UNCACHED)) or body.get("prompt_logprobs") is not None:
+        return False
+    if is_unsaved(body.get("cache_salt")):
         return False
     may_save = kvorum_params(body).get("save", True) is True
     # The parameters of other connectors start transfers, or replace the prompt.

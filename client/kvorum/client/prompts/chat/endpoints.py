@@ -1,27 +1,39 @@
-"""Which of vLLM's HTTP endpoints take a salt. A team's request to an unknown one is refused."""
+"""What each of vLLM's HTTP endpoints passes on to its engine, in every supported release.
+
+An endpoint that is not listed may compute KV, and is taken to pass on nothing. Of vLLM's own:
+
+- those for audio take a form, without a salt;
+- `/cohere/v2/chat` takes neither a salt nor `vllm_xargs`;
+- `/generative_scoring` drops the salt in 0.31, and `/v2/embed` also in 0.32.
+"""
 
 from __future__ import annotations
 
+import re
 from typing import Final
 
 from kvorum.core.errors import InvalidArgumentError, shown
 
 CHAT: Final = "/chat/completions"
-GENERATING: Final = ("/completions", "/responses", "/v1/messages")
-"""Ends of the paths that also take parameters for the connector."""
-_SALTED: Final = (
-    *GENERATING,
+TOKENS: Final = "/inference/v1/generate"
+_GENERATING: Final = (
     "/chat/completions/batch",
+    "/completions",
+    "/render",  # its response is a request to `TOKENS`
+    "/responses",
+    "/v1/messages",
+    TOKENS,
+)
+"""Ends of the paths that take a salt, and parameters for the connector."""
+_ONLY_SALTED: Final = (
     "/classify",
     "/decisions",
     "/embeddings",
-    "/generative_scoring",
-    "/inference/v1/generate",
-    "/invocations",
+    "/invocations",  # the server decides whether `messages` are a chat or an input to embed
     "/pooling",
-    "/render",
     "/rerank",
     "/score",
+    "/systemone",
 )
 _WITHOUT_KV: Final = (
     "/cancel",
@@ -36,6 +48,27 @@ _WITHOUT_KV: Final = (
     "/tokenize",
     "/unload_lora_adapter",
 )
+_NOT_VLLM: Final = re.compile(
+    "/(audio/speech|conversations|fine_tuning|images|moderations|uploads|vector_stores|videos)(/|$)"
+)
+"""OpenAI's APIs that vLLM does not serve. A gateway may, and their requests may name a user."""
+
+
+def takes_params(path: str) -> bool:
+    """Return whether the connector gets a request's parameters, unless it is a beam search."""
+    return ends_with(path, *_GENERATING)
+
+
+def takes_salt(path: str) -> bool:
+    """Return whether the engine gets a request's `cache_salt`."""
+    return ends_with(path, *_GENERATING, *_ONLY_SALTED)
+
+
+def may_save(path: str) -> bool:
+    """Return whether a POST request to a path may make the connector save KV."""
+    if takes_salt(path):
+        return True
+    return not (ends_with(path, *_WITHOUT_KV) or _NOT_VLLM.search(path))
 
 
 def needs_salt(path: str) -> bool:
@@ -44,10 +77,14 @@ def needs_salt(path: str) -> bool:
     Raises:
         InvalidArgumentError: it may compute KV, and is not known to take a salt.
     """
-    path = "/" + path.strip("/")
-    if not path.endswith(_SALTED + _WITHOUT_KV):
+    if not (takes_salt(path) or ends_with(path, *_WITHOUT_KV)):
         raise unsalted_error(shown(path))
-    return path.endswith(_SALTED)
+    return takes_salt(path)
+
+
+def ends_with(path: str, *ends: str) -> bool:
+    """Return whether a path is one of some endpoints, under any prefix."""
+    return ("/" + path.strip("/")).endswith(ends)
 
 
 def unsalted_error(

@@ -38,15 +38,15 @@ from kvorum.client.prompts.chat.litellm_calls import (
 from kvorum.client.prompts.chat.marks import (
     TOKENIZE_S,
     USER_HEADERS,
-    Json,
     MarkedRequest,
     has_marks,
+    outgoing,
     team_salt,
     users_of,
     warn_inner_marks,
     warn_unpinned,
-    with_user,
 )
+from kvorum.client.prompts.chat.params import TRANSFER, XARGS, Json, gathered, with_user
 from kvorum.client.prompts.chat.responses import CachedCall
 from kvorum.client.prompts.chat.team_secret import default_secret
 from kvorum.client.prompts.semantic.cache import SemanticCache
@@ -58,14 +58,20 @@ _LOG: Final = logging.getLogger(__name__)
 
 _PROVIDER: Final = "hosted_vllm"
 _CHAT: Final = "acompletion"
-_GENERATING: Final = (_CHAT, "atext_completion", "aresponses")
+_GENERATING: Final = {
+    _CHAT: endpoints.CHAT,
+    "atext_completion": "/completions",
+    "aresponses": "/responses",
+}
+_POOLING: Final = {"aembedding": "/embeddings", "arerank": "/rerank"}
+"""LiteLLM's kinds of calls, and the endpoints that they go to."""
 _TRANSLATED: Final = ("agenerate_content", "agenerate_content_stream")
 """Calls that LiteLLM turns into one of `_GENERATING`, for which it runs the hook again."""
 _POOLING_SALT: Final = "kvorum_cache_salt"
 _WITHOUT_KV: Final = re.compile(
     "cancel|delete|file|get_|image|list|mcp|moderation|retrieve|search|send_message|speech|video"
 )
-_EXTRA_FIELDS: Final = ("cache_salt", "kv_transfer_params")
+_EXTRA_FIELDS: Final = ("cache_salt", TRANSFER, XARGS)
 _MARKED_FIELDS: Final = ("cache_control", "messages", "tools")
 _REWRITTEN_FIELDS: Final = (*_EXTRA_FIELDS, "cache_control", "extra_body")
 _NOT_FROM_MODEL: Final = ("mock_response", "mock_tool_calls")
@@ -139,7 +145,7 @@ class KvorumHook(CustomLogger):  # type: ignore[misc]  # LiteLLM is untyped here
             if deployment is None or caller.is_health_check or _WITHOUT_KV.search(kind):
                 return None
             if kind in _GENERATING:
-                return await self._generate(kwargs, deployment, caller, is_chat=kind == _CHAT)
+                return await self._generate(kwargs, deployment, caller, _GENERATING[kind])
             return self._other_call(kind, kwargs, deployment, caller)
 
     def _other_call(self, kind: str, kwargs: Json, deployment: Deployment, caller: Caller) -> Json:
@@ -150,10 +156,11 @@ class KvorumHook(CustomLogger):  # type: ignore[misc]  # LiteLLM is untyped here
         if kind == "allm_passthrough_route" and isinstance(body := kwargs.get("json"), dict):
             body = body if deployment.trusts_callers else restricted(body)
             return kwargs | {"json": self._pass_through(kwargs["endpoint"], body, caller)}
-        if kind in ("aembedding", "arerank"):
-            body, _ = self._request(kwargs, deployment, caller)
-            kwargs["litellm_logging_obj"].model_call_details[_POOLING_SALT] = body["cache_salt"]
-            return _with_body(kwargs, {"cache_salt": body["cache_salt"]})
+        if path := _POOLING.get(kind):
+            body, _ = self._request(kwargs, deployment, caller, path)
+            salt = outgoing(body, path)["cache_salt"]
+            kwargs["litellm_logging_obj"].model_call_details[_POOLING_SALT] = salt
+            return _with_body(kwargs, {"cache_salt": salt})
         raise endpoints.unsalted_error(
             f"{kind} for the provider {deployment.provider}",
             "use another API, or set the model's model_info.kvorum to false if teams may share it",
@@ -170,31 +177,37 @@ class KvorumHook(CustomLogger):  # type: ignore[misc]  # LiteLLM is untyped here
         if has_marks(body):
             warn_unpinned("the request uses a pass-through route")
         salt = self._salt(caller.team, body.get("cache_salt"))
-        return with_user(body, users_of(body, caller.end_user)) | {"cache_salt": salt}
+        body = gathered(body, path) | {"cache_salt": salt}
+        return outgoing(with_user(body, users_of(body, caller.end_user)), path)
 
     def _request(
-        self, kwargs: Json, deployment: Deployment, caller: Caller
+        self, kwargs: Json, deployment: Deployment, caller: Caller, path: str
     ) -> tuple[Json, list[object]]:
-        """Return the body that vLLM is to receive, with its marks, and the names of its user."""
+        """Return the `gathered` body for vLLM, with its marks, and the names of its user."""
         given = filter_out_litellm_params(kwargs).items()
         body = {name: x for name, x in given if x is not None and name not in _TRANSPORT_FIELDS}
         body |= {"model": deployment.model, **(kwargs.get("extra_body") or {})}
         if not deployment.trusts_callers:
             body = restricted(body)
+        body = gathered(body, path)
+        # `_with_body` keeps LiteLLM from dropping this field, so only Kvorum's key may be in it.
+        if any(XARGS in str(dropped) for dropped in kwargs.get("additional_drop_params") or ()):
+            body.pop(XARGS, None)
         if not isinstance(own := body.get("cache_salt"), _TeamSalt):
-            body["cache_salt"] = _TeamSalt(self._salt(caller.team, own))
+            body["cache_salt"] = self._salt(caller.team, own)
         users = users_of(kwargs | body, *map(headers_of(kwargs).get, USER_HEADERS), caller.end_user)
         return with_user(body, users), users
 
     async def _generate(
-        self, kwargs: Json, deployment: Deployment, caller: Caller, *, is_chat: bool
+        self, kwargs: Json, deployment: Deployment, caller: Caller, path: str
     ) -> Json:
-        body, users = self._request(kwargs, deployment, caller)
+        body, users = self._request(kwargs, deployment, caller, path)
+        is_chat = path == endpoints.CHAT
         points = kwargs.get("cache_control_injection_points")
         if not deployment.is_vllm:  # its marks may be meant for another kind of server
             if points or has_marks(body):
                 warn_unpinned("the model is neither hosted_vllm/ nor has model_info.kvorum")
-            return _with_body(kwargs, body)
+            return _with_body(kwargs, outgoing(body, path))
         if not is_chat:
             warn_inner_marks(kwargs)
         elif points:
@@ -226,7 +239,8 @@ class KvorumHook(CustomLogger):  # type: ignore[misc]  # LiteLLM is untyped here
                 }
             self._calls[kwargs["litellm_logging_obj"]] = call
             self._targets[call] = _target(kwargs)
-        return _with_body(kwargs, marked.finish(await _tokenize(marked.probes, deployment)))
+        body = marked.finish(await _tokenize(marked.probes, deployment))
+        return _with_body(kwargs, outgoing(body, path))
 
     async def async_post_call_success_deployment_hook(
         self, request_data: Json, response: Any, call_type: Any
@@ -308,6 +322,7 @@ def _with_body(kwargs: Json, body: Json) -> Json:
 
     extra = updated(kwargs.get("extra_body") or {})
     extra |= {name: body[name] for name in _EXTRA_FIELDS if name in body}
+    extra["cache_salt"] = _TeamSalt(body["cache_salt"])
     result = updated(kwargs) | {"extra_body": extra}
     if dropped := kwargs.get("additional_drop_params"):
         protected = (*_EXTRA_FIELDS, "extra_body")

@@ -13,7 +13,8 @@ import litellm
 from litellm.litellm_core_utils.credential_accessor import CredentialAccessor
 from litellm.utils import ProviderConfigManager
 
-from kvorum.client.prompts.chat.marks import Json, warn_unpinned
+from kvorum.client.prompts.chat.marks import warn_unpinned
+from kvorum.client.prompts.chat.params import Json
 from kvorum.core.errors import InvalidArgumentError
 from kvorum.core.parsing.values import parse_boolean
 

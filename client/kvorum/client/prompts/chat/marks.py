@@ -16,14 +16,22 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Any, Final, TypeAlias
 
+from kvorum.client.prompts.chat.params import (
+    Json,
+    delivered,
+    has_pins,
+    kvorum_params,
+    reaches_connector,
+    with_params,
+)
 from kvorum.client.prompts.records import identifier
+from kvorum.client.prompts.salts import is_unsaved, unsaved_salt
 from kvorum.client.prompts.tokenization import common_prefix
 from kvorum.core.errors import InvalidArgumentError, shown
 from kvorum.core.parsing.values import parse_duration
 
 _LOG: Final = logging.getLogger(__name__)
 
-Json: TypeAlias = dict[str, Any]
 _Place: TypeAlias = tuple[int, int]
 """The message and the part that follow a mark, or `_TOOLS` and the tool."""
 
@@ -53,11 +61,12 @@ _POSITIONS: Final[dict[bytes, int]] = {}
 def team_salt(team: object, secret: str | bytes, own_salt: object) -> str:
     """Return the cache salt of a team. A request's own salt only divides the team further."""
     key = secret.encode() if isinstance(secret, str) else secret
-    return hmac.new(key, json.dumps([identifier(team), own_salt]).encode(), "sha256").hexdigest()
+    salt = hmac.new(key, json.dumps([identifier(team), own_salt]).encode(), "sha256").hexdigest()
+    return unsaved_salt(salt) if is_unsaved(own_salt) else salt
 
 
 def users_of(body: Mapping[str, Any], *others: object) -> list[Any]:
-    """Return every name that a request has for its end user. It is filed under the first.
+    """Return every name that a `gathered` request has for its user. It is filed under the first.
 
     `others` come from outside the body, such as from `USER_HEADERS`.
     """
@@ -75,16 +84,6 @@ def metadata_of(body: Mapping[str, Any], field: str) -> Mapping[str, Any]:
         with suppress(ValueError):
             metadata = json.loads(metadata)
     return metadata if isinstance(metadata, Mapping) else {}
-
-
-def with_user(body: Json, users: Sequence[object]) -> Json:
-    """Return a request that the connector files under the first of `users`."""
-    if not users:
-        return body
-    params = kvorum_params(body) | {"user": users[0]}
-    return body | {
-        "kv_transfer_params": (body.get("kv_transfer_params") or {}) | {"kvorum": params}
-    }
 
 
 def has_marks(value: object) -> bool:
@@ -108,18 +107,15 @@ def warn_inner_marks(body: Mapping[str, Any]) -> None:
         warn_unpinned("outside of chat completions, only a mark on the whole request pins")
 
 
-def kvorum_params(body: Mapping[str, Any]) -> Json:
-    """Return a request's parameters for the connector; raises `InvalidArgumentError`."""
-    match body.get("kv_transfer_params") or {}:
-        case {"kvorum": dict(params)}:
-            return params
-        case dict(others) if others.get("kvorum") is None:
-            return {}
-    raise InvalidArgumentError("it or its kvorum is not an object", field="kv_transfer_params")
+def outgoing(body: Json, path: str) -> Json:
+    """Return a request as it is `delivered`, and warn if vLLM will drop its pins."""
+    if has_pins(body) and not reaches_connector(body, path):
+        warn_unpinned("vLLM drops the pins of a beam search, and of requests that do not generate")
+    return delivered(body, path)
 
 
 class MarkedRequest:
-    """A request to `server`. Send each of `probes` to /tokenize, and then call `finish`.
+    """A `gathered` request to `server`. Send each of `probes` to /tokenize, and then call `finish`.
 
     Attributes:
         body: a copy of the request without its marks.
@@ -156,7 +152,7 @@ class MarkedRequest:
             self.probes = []
 
     def finish(self, tokenized: Sequence[Sequence[int]]) -> Json:
-        """Return the request to send. `tokenized` has the tokens of the probes that succeeded."""
+        """Return the request with its pins. `tokenized` is from the probes that succeeded."""
         if len(tokenized) < len(self.probes):
             _LOG.warning("cache marks ignored: the request to vLLM's /tokenize failed")
         if len(_POSITIONS) > _POSITIONS_MAX:
@@ -173,10 +169,7 @@ class MarkedRequest:
             pins[0] |= {name: params.pop(name) for name in ("name", "ttl_s") if name in params}
         pins = [pin for pin in pins if pin["pin_tokens"] != 0]
         added = {"pins": pins} if pins else {}
-        if not added and not self._params:
-            return self.body
-        transfer = {**(self.body.get("kv_transfer_params") or {}), "kvorum": added | params}
-        return self.body | {"kv_transfer_params": transfer}
+        return with_params(self.body, added | params) if added or self._params else self.body
 
     def _strip(self, item: Any, place: _Place) -> Any:  # noqa: ANN401  # JSON
         """Return a copy of an object without marks, and record them."""

@@ -17,7 +17,7 @@ from typing import Any, Final
 
 from kvorum.client.api.named import AsyncNamedValues
 from kvorum.client.prompts.chat.cacheable import NO_CACHE, is_ordinary, is_usable, scope_params
-from kvorum.client.prompts.chat.marks import Json
+from kvorum.client.prompts.chat.params import Json
 from kvorum.client.prompts.semantic.cache import Scope, SemanticCache
 
 _LOG: Final = logging.getLogger(__name__)

@@ -9,31 +9,39 @@ from __future__ import annotations
 import copy
 import functools
 import json
+import re
 import sys
 from collections.abc import AsyncIterator, Iterator
 from contextlib import aclosing, suppress
 from dataclasses import dataclass, replace
 from datetime import timedelta
-from typing import Any, TypeVar, cast
+from typing import Any, Final, TypeVar, cast
 
 from kvorum.client.prompts.chat import endpoints
 from kvorum.client.prompts.chat.cacheable import CREDENTIAL_HEADERS, directives
 from kvorum.client.prompts.chat.marks import (
     TOKENIZE_S,
     USER_HEADERS,
-    Json,
     MarkedRequest,
+    outgoing,
     team_salt,
     users_of,
-    with_user,
 )
+from kvorum.client.prompts.chat.params import Json, gathered, undeliverable_error, with_user
 from kvorum.client.prompts.chat.responses import STREAM_BYTES_MAX, CachedCall
 from kvorum.client.prompts.chat.team_secret import default_secret
 from kvorum.client.prompts.records import Id, hashed_name
 from kvorum.client.prompts.semantic.cache import SemanticCache
-from kvorum.core.errors import InvalidArgumentError
+from kvorum.core.errors import InvalidArgumentError, shown
 
 Sdk = TypeVar("Sdk")
+
+_RESTRICTING_FIELD: Final = re.compile(
+    r"(user|safety_identifier|metadata\[user_id\]|litellm_metadata\[user\])=."
+    r"|kv_transfer_params|vllm_xargs.*kvorum|(litellm_)?metadata=.*\"user(_id)?\"",
+    re.DOTALL,
+)
+"""Matches `name=value` of a form's field that names a user, or has parameters for the connector."""
 
 
 def wrap_openai(
@@ -57,7 +65,7 @@ def wrap_openai(
 
     Raises:
         InvalidArgumentError: an argument is malformed; from a request, a mark is, or the
-            request cannot have the team's salt.
+            request cannot have the team's salt, or vLLM would save it without its user.
     """
     plain, earlier = _unwrapped(client)
     http = sys.modules[_http_class(plain).__module__.partition(".")[0]]
@@ -146,8 +154,7 @@ class _Sender:
     cache: SemanticCache | None
 
     def send(self, request: Any, **options: Any) -> Any:
-        request = self._salted(request)
-        marked, call = self._prepare(request)
+        request, marked, call = self._prepare(self._salted(request))
         if marked is None:
             return self.client.send(request, **options)
         try:
@@ -160,7 +167,7 @@ class _Sender:
                 for probe in marked.probes:
                     reply = self.client.send(self._probe(request, probe), auth=options.get("auth"))
                     tokenized.append(list(reply.json()["tokens"]))
-            response = self.client.send(self._copy(request, marked.finish(tokenized)), **options)
+            response = self.client.send(self._finish(request, marked, tokenized), **options)
             if call and _may_cache(request, response):
                 if marked.body.get("stream"):
                     return _StreamRecorder(response, call).response
@@ -174,8 +181,7 @@ class _Sender:
         return response
 
     async def asend(self, request: Any, **options: Any) -> Any:
-        request = self._salted(request)
-        marked, call = self._prepare(request)
+        request, marked, call = self._prepare(self._salted(request))
         if marked is None:
             return await self.client.send(request, **options)
         try:
@@ -188,7 +194,7 @@ class _Sender:
                 for probe in marked.probes:
                     reply = await send(self._probe(request, probe), auth=options.get("auth"))
                     tokenized.append(list(reply.json()["tokens"]))
-            response = await send(self._copy(request, marked.finish(tokenized)), **options)
+            response = await send(self._finish(request, marked, tokenized), **options)
             if call and _may_cache(request, response):
                 if marked.body.get("stream"):
                     return _StreamRecorder(response, call).response
@@ -207,29 +213,45 @@ class _Sender:
             return request
         if not endpoints.needs_salt(request.url.path):
             return request
-        try:
-            body = dict(json.loads(request.content))
-        except (self.http.RequestNotRead, TypeError, ValueError):
-            raise endpoints.unsalted_error("a body that is not a JSON object") from None
+        if (body := self._json(request)) is None:
+            raise endpoints.unsalted_error("a body that is not a JSON object")
         secret = self.secret or default_secret(None if self.cache is None else self.cache.store)
         body["cache_salt"] = team_salt(self.team, secret, body.get("cache_salt"))
         return self._copy(request, body)
 
-    def _prepare(self, request: Any) -> tuple[MarkedRequest | None, CachedCall | None]:
-        path, server = request.url.path.rstrip("/"), str(request.url)
-        if request.method != "POST" or not path.endswith(endpoints.GENERATING):
-            return None, None
-        body = json.loads(request.content)
+    def _prepare(self, request: Any) -> tuple[Any, MarkedRequest | None, CachedCall | None]:
+        """Return a request, which is ready to send unless it comes with a `MarkedRequest`."""
+        path, server = request.url.path, str(request.url)
+        if request.method != "POST" or not endpoints.may_save(path):
+            return request, None, None
+        if (given := self._json(request)) is None:
+            _check_opaque(request)
+            return request, None, None
+        body = gathered(given, path)
         users = users_of(body, *map(request.headers.get, USER_HEADERS))
-        is_chat = path.endswith(endpoints.CHAT)
-        marked = MarkedRequest(with_user(body, users), server, is_chat=is_chat)
+        body = with_user(body, users)
+        if not endpoints.takes_params(path):
+            body = outgoing(body, path)
+            return request if body == given else self._copy(request, body), None, None
+        is_chat = endpoints.ends_with(path, endpoints.CHAT)
+        marked = MarkedRequest(body, server, is_chat=is_chat)
         if not is_chat or body.get("caching") is False:  # LiteLLM's older form of no-store
-            return marked, None
+            return request, marked, None
         controls = directives(request.headers, body.get("cache"))
         call = CachedCall.of(
             self.cache, marked.body, server, users, controls, headers=request.headers
         )
-        return marked, call
+        return request, marked, call
+
+    def _json(self, request: Any) -> Json | None:
+        try:
+            body = json.loads(request.content)
+        except (self.http.RequestNotRead, ValueError):
+            return None
+        return body if isinstance(body, dict) else None
+
+    def _finish(self, request: Any, marked: MarkedRequest, tokenized: list[list[int]]) -> Any:
+        return self._copy(request, outgoing(marked.finish(tokenized), request.url.path))
 
     def _probe(self, request: Any, body: Json) -> Any:
         probe = self._copy(request, body)
@@ -254,6 +276,17 @@ class _Sender:
             response = self.http.Response(200, json=call.hit)
         response.request, response.elapsed = request, timedelta()
         return response
+
+
+def _check_opaque(request: Any) -> None:
+    """Refuse a request that cannot be rewritten, such as an upload of audio, if it has a user."""
+    path = request.url.path
+    if endpoints.takes_salt(path):  # it should be JSON, and a stream could hide a user
+        raise undeliverable_error("a body that is not a JSON object")
+    fields = [field for field in getattr(request.stream, "fields", ()) if hasattr(field, "value")]
+    is_in_form = any(_RESTRICTING_FIELD.match(f"{field.name}={field.value}") for field in fields)
+    if is_in_form or any(map(request.headers.get, USER_HEADERS)):
+        raise undeliverable_error(shown(path))
 
 
 def _may_cache(request: Any, response: Any) -> bool:

@@ -1,4 +1,4 @@
-"""Applies `kv_transfer_params["kvorum"]` of vLLM's requests and pins their shared contexts."""
+"""Applies the parameters of vLLM's requests for Kvorum, and pins their shared contexts."""
 
 from __future__ import annotations
 
@@ -17,15 +17,19 @@ from kvorum.client.engines.vllm.provenance.transfer_params import (
     params_of,
     transfer_limits,
     unknown_param,
+    xargs_of,
 )
 from kvorum.client.engines.vllm.request_state import RequestState
 from kvorum.client.lowlevel.chains import BlockSet
 from kvorum.client.prompts import PinnedPrefixes, PromptStore
+from kvorum.client.prompts.chat.params import KEY, merged_params
+from kvorum.client.prompts.salts import is_unsaved
 from kvorum.core.errors import InvalidArgumentError
 
 KeysOf: TypeAlias = Callable[[Sequence[int], KeyExtras], list[bytes]]
 
 _UNSAVED: Final = RequestParams(save=False)
+_ERROR_CHARS_MAX: Final = 512
 _UNKNOWN_PARAM_WARNING: Final = (
     "Kvorum does not save or audit requests with the key %s in kv_transfer_params, "
     "because it may change their KV"
@@ -111,7 +115,7 @@ class RequestActions:
 
 
 class ParamsReader:
-    """Reads the `kv_transfer_params` of each new state, in the scheduler's thread."""
+    """Reads the parameters of each new state, in the scheduler's thread."""
 
     def __init__(self, *, is_enabled: bool) -> None:
         self._is_enabled = is_enabled
@@ -132,8 +136,9 @@ class ParamsReader:
             return
         state.unknown_param = unknown_param(state.request)
         state.limits = transfer_limits(state.request)
-        if (given := params_of(state.request).get("kvorum")) is not None:
-            state.params, state.error = self._parse(given, actions)
+        state.params, state.error = self._parse(state.request, actions)
+        if is_unsaved(state.request.cache_salt):
+            state.params = msgspec.structs.replace(state.params, save=False)
         if state.limits.error:
             state.error = state.limits.error
             self._warnings.warn("Kvorum found an invalid cap: the request is %s", state.error)
@@ -144,17 +149,44 @@ class ParamsReader:
             self._unknown_names.warn(_UNKNOWN_PARAM_WARNING, name)
 
     def _parse(
-        self, given: object, actions: RequestActions | None
+        self, request: Request, actions: RequestActions | None
     ) -> tuple[RequestParams, str | None]:
         """Return a request's parameters, and why they are ignored."""
+        transfer = params_of(request)
+        in_transfer, in_xargs = transfer.get(KEY), xargs_of(request).get(KEY)
+        if in_transfer is None and in_xargs is None:
+            return RequestParams(), None
+        error = None
+        if response := _prefill_response(in_transfer):
+            in_transfer, error = response
         try:
-            params = RequestParams.parse(given)
+            params = RequestParams.parse(merged_params(in_transfer, in_xargs))
         except InvalidArgumentError as invalid:  # it may have been meant for a user, or not to save
             message = "Kvorum does not save a request with an invalid %s"
             self._warnings.warn(message, str(invalid.field))
             return _UNSAVED, str(invalid)
+        if response and in_xargs is None:  # it has replaced the caller's parameters
+            params = msgspec.structs.replace(params, save=False)
+        if params.pins and transfer.get("do_remote_prefill"):  # the prefill engine has made them
+            params = msgspec.structs.replace(params, pins=())
         if params.pins and not (actions and self._is_enabled):
             error = "the connector's option request_params is off"
             self._warnings.warn("Kvorum ignores a request's pins: %s", error)
-            return msgspec.structs.replace(params, pins=()), error
-        return params, None
+            params = msgspec.structs.replace(params, pins=())
+        return params, error
+
+
+def _prefill_response(given: object) -> tuple[dict[Any, Any], str | None] | None:
+    """Recognize the response of a prefill engine, which routers pass on to the decode engine.
+
+    Return the request's fields that it implies, and its error, which the caller has yet to see.
+    """
+    if not isinstance(given, dict):
+        return None
+    fields, error = dict(given), None
+    has_account = isinstance(fields.get("account"), dict)
+    if has_account:
+        fields["account"] = True
+    if isinstance(fields.get("error"), str):
+        error = fields.pop("error")[:_ERROR_CHARS_MAX]
+    return (fields, error) if has_account or error is not None else None

@@ -75,6 +75,12 @@ def params_of(request: Request) -> dict[Any, Any]:
     return params if isinstance(params, dict) else {}
 
 
+def xargs_of(request: Request) -> dict[Any, Any]:
+    """Return a request's `vllm_xargs`, which vLLM passes on as `extra_args`."""
+    xargs = request.sampling_params and request.sampling_params.extra_args
+    return xargs if isinstance(xargs, dict) else {}
+
+
 def unknown_param(request: Request) -> str | None:
     """Return the first key that may change a request's KV, shortened and quoted for the log."""
     params = params_of(request)
