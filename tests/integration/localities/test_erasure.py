@@ -1,13 +1,19 @@
 """The nodes erase blocks by their owner, in every locality and on both tiers."""
 
+import hashlib
 import secrets
 
+import msgspec
+import numpy as np
 import pytest
 
 from kvorum.client import MissReason, prompts
+from kvorum.client.lowlevel.chains import ChainOps
+from kvorum.client.prompts.saves import SaveRecord
 from tests.integration.localities.blocks import BLOCK, compute, pinned, present, text
 from tests.integration.support.owners import owned_by
 from tests.integration.support.settling import eventually
+from tests.integration.support.values import TENSORS
 
 SYSTEM = text(1, 4)
 both_tiers = pytest.mark.parametrize("tier", ["eventual", "strong"])
@@ -66,6 +72,34 @@ def test_an_operators_pin_keeps_a_users_blocks_but_not_a_salts(site, store, ann,
     prompts.delete_salt(store, ann)
     eventually(lambda: not present(client, own, ann))
     assert (pins.names(), pinned(client, own, ann)) == ({}, 0)
+
+
+def test_an_overwrite_without_a_user_keeps_the_blocks_erasable(client, store, ann):
+    own = chat(client, 2, ann)
+    kv = np.zeros((TENSORS.layers, 2, TENSORS.kv_heads, len(own), TENSORS.head_size), np.float16)
+    assert client.store(own, kv, overwrite=True).stored == 7
+    prompts.delete_user(store, ann)
+    eventually(lambda: not present(client, own))
+
+
+@pytest.mark.parametrize("kind", ["saves", "saves-archive"])
+def test_a_record_of_0_8_leads_to_its_blocks_also_with_dynamos_tag(client, store, ann, kind):
+    salt, chains = f"dynamo-cache-salt:{ann}", ChainOps(client)
+    keys = chains.keys(compute(client, SYSTEM, salt), salt)
+    slots = np.array(chains.slots(keys), "<u2").tobytes()
+    name = hashlib.sha256(b"kvorum.salt-name.v1\0" + salt.encode()).hexdigest()[:32]
+    own = SaveRecord(client.namespace, 0.0, b"".join(keys), slots, salt=name)
+    other, table = SaveRecord(client.namespace, 0.0, salt="other"), store.table(kind, quota_bytes=0)
+    if kind == "saves":
+        table.put(f"1/{own.tags().hex()}", msgspec.msgpack.encode([own]))
+    else:
+        table.put("t/1", own.tags() + other.tags())
+        table.put("k/1", msgspec.msgpack.encode([own, other]))
+
+    assert prompts.delete_salt(store, ann).recorded == 4
+    assert present(client, SYSTEM, salt) == 0
+    assert prompts.delete_salt(store, ann).recorded == 0
+    assert len(table.list()) == (0 if kind == "saves" else 2)
 
 
 @pytest.mark.slow

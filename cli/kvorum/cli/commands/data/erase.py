@@ -22,7 +22,7 @@ _SCOPE: Final = (
     "`kvorum namespace invalidate NAME` removes it, with all other KV of the model"
 )
 _USER_HINT: Final = (
-    "vLLM drops OpenAI's field user, so requests must name it in kv_transfer_params.kvorum.user; "
+    "vLLM drops OpenAI's field user, so requests must name it in vllm_xargs.kvorum; "
     "also check the tenant"
 )
 
@@ -47,8 +47,8 @@ def command(
 ) -> None:
     """Delete a user's KV and cached values, or all KV under a cache salt, in the whole tenant.
 
-    KV that other users share or an operator has pinned stays. The command fails if nothing is
-    recorded for the user or salt, or if a node may still serve it.
+    A user's KV stays if an operator has pinned it, or within a request's shared_tokens. The
+    command fails if nothing is stored for the user or salt, or if a node may still serve it.
     """
     if (user is None) == (cache_salt_file is None):
         raise UsageError(
@@ -80,7 +80,7 @@ def command(
             error.hint = _USER_HINT
         raise error
     # Those that were found in the cache would leave out the blocks of a host that is away.
-    summary = f"erased {done.recorded} recorded blocks and {done.values} values"
+    summary = f"erased {done.recorded} blocks and {done.values} values"
     stopped = confirm_removal(connection, summary, replicas=done.unconfirmed)
     value = {
         "blocks": int(done),

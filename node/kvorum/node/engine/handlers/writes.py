@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from kvorum.core.errors import InvalidArgumentError, KvorumError, NamespaceNotFoundError
-from kvorum.core.owners import split_writer
+from kvorum.core.owners import pack_owner, split_writer, unpack_owner
 from kvorum.node.engine.events.base import Condition, Outcome, Replicate, WriteItem, WriteReply
 from kvorum.node.engine.events.blocks import BeginWriteBatch
 from kvorum.node.engine.handlers.validation import check_item
@@ -249,9 +249,15 @@ class WriteHandler:
             (row,) = self._inserter.add(namespace, InsertBatch.of(item, payload))
         else:
             self._counters.overwritten_blocks += 1
+            payload.owner = self._inherited_owner(row, payload.owner)
             self._store.replace(row, payload)
         size_bytes = self._parts.size_bytes(self._rows.run[row])
         self._replicate(namespace, item, payload, size_bytes)
+
+    def _inherited_owner(self, row: int, owner: bytes) -> bytes:
+        """A store that names no user or salt may be the same user's, and must not hide the data."""
+        salt, user = unpack_owner(owner)
+        return pack_owner(salt or self._rows.salt[row], user or self._rows.user[row])
 
     def _replicate(
         self, namespace: Namespace, item: WriteItem, payload: Payload, size_bytes: int
