@@ -74,8 +74,7 @@ def erase_owned(
     if not chains.members_keep_owners():
         return
     counts, handled = Counter[str](), set[tuple[str, bytes]]()
-    is_repeated = True
-    while is_repeated:  # until no pin has ended
+    while True:  # until the members have left nothing new
         erased = chains.run(partial(erase_on_members, owner.tag, namespace))
         counts.update({name: erased.count(name) for name in erased.blocks})
         is_repeated = False
@@ -86,6 +85,8 @@ def erase_owned(
                 with open_pins(name) as pins:
                     counts[name] += _release_remaining(pins, new, owner, tally)
                 is_repeated = True
+        if not is_repeated:
+            break
     tally.unconfirmed |= erased.unconfirmed
     try:
         erased = chains.run(partial(erase_on_hosts, owner.tag, namespace))
