@@ -194,8 +194,8 @@ def probe(clients: Sequence[Client], is_done: Callable[[], bool]) -> dict[str, A
     }
 
 
-def erasure_time(cluster: LocalCluster, blocks: int) -> dict[str, Any]:
-    """Store prompts on all hosts, and time the erasure of the user who has a tenth of them."""
+def erasure_time(cluster: LocalCluster, blocks: int, users: int) -> dict[str, Any]:
+    """Store prompts on all hosts, and time the erasure of one of their users."""
     fingerprint = direct_engine.session_of("erased", "writer").fingerprint
     with contextlib.ExitStack() as stack:
         store = stack.enter_context(PromptStore(cluster.endpoints, timeout_s=_START_S))
@@ -213,7 +213,7 @@ def erasure_time(cluster: LocalCluster, blocks: int) -> dict[str, Any]:
         ]
         for number in range(math.ceil(blocks / _PROMPT_BLOCKS)):
             turn, host = divmod(number, len(clients))
-            store_prompt(clients[host], number, f"user-{turn % 10}")
+            store_prompt(clients[host], number, f"user-{turn % users}")
         time.sleep(5.0)  # for the hosts' listings
         ends_s = time.monotonic() + 5.0
         before = probe(clients, lambda: time.monotonic() > ends_s)
@@ -234,8 +234,9 @@ def erasure_time(cluster: LocalCluster, blocks: int) -> dict[str, Any]:
 @click.option("--rounds", default=5, show_default=True, help="Rounds of each kind of request.")
 @click.option("--requests", default=300, show_default=True, help="Requests per round.")
 @click.option("--rate", default=100.0, show_default=True, help="Requests per second.")
-@click.option("--blocks", default=6_000_000, show_default=True, help="A tenth of them is erased.")
-def main(rounds: int, requests: int, rate: float, blocks: int) -> None:
+@click.option("--blocks", default=6_000_000, show_default=True, help="Blocks to store.")
+@click.option("--users", default=10, show_default=True, help="Their owners, of whom one is erased.")
+def main(rounds: int, requests: int, rate: float, blocks: int, users: int) -> None:
     """Print one line of JSON for each kind of request, and one for the erasure."""
     # Each host gets half of the blocks, of which each takes 512 bytes, and as much of the index.
     size_bytes = (512 + blocks // 3_000) << 20
@@ -249,7 +250,7 @@ def main(rounds: int, requests: int, rate: float, blocks: int) -> None:
         for costs in request_costs(cluster, rounds, requests, rate) if rounds else ():
             print(json.dumps(costs), flush=True)
         if blocks:
-            print(json.dumps(erasure_time(cluster, blocks)))
+            print(json.dumps(erasure_time(cluster, blocks, users)))
 
 
 if __name__ == "__main__":

@@ -209,6 +209,7 @@ class HostReport(_message.Message):
     NAMESPACES_FIELD_NUMBER: _builtins.int
     KEEPS_OWNERS_FIELD_NUMBER: _builtins.int
     ERASED_BLOCKS_FIELD_NUMBER: _builtins.int
+    RUNNING_ERASURES_FIELD_NUMBER: _builtins.int
     boot_id: _builtins.str
     """Boot id of its machine."""
     unix_path: _builtins.str
@@ -223,6 +224,8 @@ class HostReport(_message.Message):
     """Whether its blocks survive a restart."""
     keeps_owners: _builtins.bool
     """Whether its blocks have owners. If not, it gets no HOST_ACTION_ERASE."""
+    running_erasures: _builtins.int
+    """Erasures that it has confirmed, but whose blocks it is still removing."""
     @_builtins.property
     def host(self) -> Global___Host:
         """The host."""
@@ -263,10 +266,11 @@ class HostReport(_message.Message):
         namespaces: _abc.Mapping[_builtins.str, _cluster_pb2.HostUsage] | None = ...,
         keeps_owners: _builtins.bool = ...,
         erased_blocks: _abc.Mapping[_builtins.int, _builtins.int] | None = ...,
+        running_erasures: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["drain", b"drain", "host", b"host", "load", b"load"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["boot_id", b"boot_id", "counters", b"counters", "drain", b"drain", "erased_blocks", b"erased_blocks", "has_drives", b"has_drives", "host", b"host", "http_url", b"http_url", "keeps_owners", b"keeps_owners", "load", b"load", "namespaces", b"namespaces", "problem", b"problem", "unix_path", b"unix_path", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["boot_id", b"boot_id", "counters", b"counters", "drain", b"drain", "erased_blocks", b"erased_blocks", "has_drives", b"has_drives", "host", b"host", "http_url", b"http_url", "keeps_owners", b"keeps_owners", "load", b"load", "namespaces", b"namespaces", "problem", b"problem", "running_erasures", b"running_erasures", "unix_path", b"unix_path", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -13,6 +13,7 @@ import math
 import statistics
 import time
 from collections import defaultdict, deque
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Final, NoReturn, Protocol
 
@@ -26,11 +27,17 @@ from kvorum.node.engine.events.blocks import SetSkew
 from kvorum.node.host import drive_migration
 from kvorum.node.host.link import MemberLinks
 from kvorum.node.ipc.change_messages import BeginRestore
-from kvorum.node.ipc.host_messages import HOST_POLL_S, ApplyHostChanges, DiscardMissed, LoadProgress
+from kvorum.node.ipc.host_messages import (
+    HOST_POLL_S,
+    ApplyHostChanges,
+    DiscardMissed,
+    LoadProgress,
+    WaitErasure,
+)
 from kvorum.node.ipc.mirror_messages import SetLease
 from kvorum.node.nonvoting.follower import ControlFollower, NonVotingContext
 from kvorum.node.nonvoting.refusals import refusal_of
-from kvorum.placement.hosts.changes import Action, Follower, Page, Poll, lease_s
+from kvorum.placement.hosts.changes import Action, Follower, HostChange, Page, Poll, lease_s
 from kvorum.placement.hosts.serials import Contact, ContactState
 from kvorum.placement.topology import Member
 from kvorum.v1 import host_pb2
@@ -39,6 +46,7 @@ _LOG: Final = logging.getLogger(__name__)
 
 _CALL_S: Final = HOST_POLL_S + 5.0
 _BROADCAST_S: Final = 1.0
+_ERASURE_S: Final = 1.0
 _RETRY_S: Final = 0.5
 _START_POLL_S: Final = 0.1
 _CLOCK_SAMPLES: Final = 8
@@ -102,6 +110,7 @@ class ChangeFollower:
         self._contacts = defaultdict[Member, _Contact](_Contact)
         self._member_cursors: dict[str, int] = {}
         self._applying = asyncio.Lock()
+        self._erasures: set[asyncio.Task[None]] = set()
         self._has_restored = False
 
     @property
@@ -281,7 +290,8 @@ class ChangeFollower:
                 elif change.action is Action.UNPIN and not change.keys:
                     _LOG.warning("releasing pins, as unpins are not on record: %s/%s", *change.name)
             self._listener.on_changes()
-            self.erased += await self._driver.apply(ApplyHostChanges(changes, page.position))
+            await self._driver.apply(ApplyHostChanges(changes, page.position))
+            await self._follow_erasures(changes, has_lease=not poll.has_lapsed)
         if not page.more and not self._has_restored:
             await self._driver.apply(BeginRestore())
             self._has_restored = True
@@ -289,6 +299,30 @@ class ChangeFollower:
         if not page.more:
             self._driver.post(SetLease(self.state.confirmed_s + lease_s()))
         return not page.more
+
+    async def _follow_erasures(self, changes: Sequence[HostChange], *, has_lease: bool) -> None:
+        """Wait for erasures. A long one goes on beside the polls, or it would end the lease."""
+        started = []
+        for change in changes:
+            if change.action is Action.ERASE:
+                self.state.erasing.add(change.number)
+                started.append(asyncio.create_task(self._wait_erasure(change), name="erasure"))
+        for task in started:
+            self._erasures.add(task)
+            task.add_done_callback(self._erasures.discard)
+        if started:
+            await asyncio.wait(started, timeout=_ERASURE_S if has_lease else None)
+
+    async def _wait_erasure(self, change: HostChange) -> None:
+        while change.number in self.state.erasing:
+            try:
+                count = await self._driver.apply(WaitErasure(change.number))
+            except KvorumError:  # the data process is overloaded, or the node is stopping
+                await asyncio.sleep(_RETRY_S)
+                continue
+            if count:
+                self.erased.append((change.clock, count))
+            self.state.erasing.discard(change.number)
 
     async def _filter_drives(self) -> None:
         """Keep a host without a position from restoring blocks that it cannot check."""

@@ -141,6 +141,7 @@ class HostNode(NonVotingNode):
         report = await self._status.report()
         report.has_drives = bool(self._config.cold_dir)
         report.keeps_owners = True
+        report.running_erasures = len(self._changes.state.erasing)
         report.erased_blocks.update(dict(self._changes.erased))
         if self._node.lifecycle.draining:
             report.drain.CopyFrom(self._drain.progress())

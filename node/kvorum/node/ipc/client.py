@@ -39,7 +39,7 @@ from kvorum.node.ipc.calls import AREA_NUMBER, CallInput
 from kvorum.node.ipc.change_messages import ApplyChanges, BeginCatchUp, EraseOwner
 from kvorum.node.ipc.codec import ERROR, FrameReader, frame
 from kvorum.node.ipc.forwarded_put import AREA, ForwardedPut
-from kvorum.node.ipc.host_messages import LONG_POLLS, ApplyHostChanges
+from kvorum.node.ipc.host_messages import LONG_POLLS
 from kvorum.node.ipc.messages import (
     CODECS,
     NUMBERS,
@@ -82,7 +82,7 @@ _UNTIMED: Final = (
     *LONG_POLLS,
     *(BeginCatchUp, FlushCold, PromoteCold, WritePayloads),
     *(FindSavedPins, Pin),
-    *(ApplyChanges, ApplyHostChanges, EraseOwner),
+    *(ApplyChanges, EraseOwner),
     *(ArenaSwitched, WaitArenaCopied),
 )
 """Requests that take as long as a disk or a sender needs. Only their callers limit that."""

@@ -25,14 +25,21 @@ class LoadProgress(Event[SavedProgress]):
 
 
 @dataclass(frozen=True, slots=True)
-class ApplyHostChanges(Event[list[tuple[int, int]]]):
+class ApplyHostChanges(Event[None]):
     """Host: apply changes, and save the position after them once the drives reflect it.
 
-    Reply: the `clock` of each erasure among them that has removed blocks, and how many.
+    An erasure only starts. Each needs a `WaitErasure`.
     """
 
     changes: list[HostChange]
     position: Position
+
+
+@dataclass(frozen=True, slots=True)
+class WaitErasure(Event[int]):
+    """Host: return how many blocks the erasure with this number has removed, once it has ended."""
+
+    number: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,7 +94,7 @@ class WaitHeldChange(Event[None]):
     """Member: return once the reply to `GetHeldSlots` may have changed since the last request."""
 
 
-LONG_POLLS: Final = (ReadUnlogged, TakeLocations, WaitHeldChange)
+LONG_POLLS: Final = (ReadUnlogged, TakeLocations, WaitErasure, WaitHeldChange)
 """Requests that wait for an event, and so have no timeout."""
 
 

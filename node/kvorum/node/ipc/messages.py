@@ -304,6 +304,7 @@ _OWN: Final[tuple[type[Event[Any]], ...]] = (
     host_messages.TakeLocations,
     host_messages.ListLocations,
     host_messages.WaitHeldChange,
+    host_messages.WaitErasure,
 )
 
 

@@ -149,10 +149,12 @@ class Follower:
     Attributes:
         position: None if the host has no blocks, and may start at the end of the logs.
         confirmed_s: the time from which its leases run.
+        erasing: the numbers of the erasures that it has begun, and not ended.
     """
 
     def __init__(self) -> None:
         self.confirmed_s = -math.inf
+        self.erasing: set[int] = set()
         self._copies: list[RunningCopy] = []
         self.start_at(None)
 
@@ -222,7 +224,7 @@ class Follower:
 
     def has_applied(self, number: int) -> bool:
         """Return whether this host may send blocks to one whose `last_change` is `number`."""
-        return self._complete >= number
+        return self._complete >= number and all(later > number for later in self.erasing)
 
     @contextlib.contextmanager
     def copying(self, name: Name, keys: Iterable[bytes]) -> Iterator[RunningCopy]:

@@ -2,7 +2,7 @@
 
 from kvorum.consensus.machines.control import host_logs
 from kvorum.placement.hosts import changes
-from kvorum.placement.hosts.changes import Action, Follower, HostChange, Position
+from kvorum.placement.hosts.changes import Action, Follower, HostChange, Page, Position, key_of_tag
 
 
 def replica(*keys):
@@ -47,3 +47,20 @@ def test_a_full_record_cancels_no_copy_that_a_change_has_not_named(monkeypatch):
     assert [copy.is_outdated for copy in (named, unnamed, other)] == [True, False, False]
     assert follower.last_change(("t", "n"), keys[:1]) >= 2
     assert follower.last_change(("t", "other"), keys) == 0
+
+
+def test_a_host_sends_no_copy_that_needs_an_erasure_which_it_has_not_ended():
+    follower, name = Follower(), ("t", "n")
+    follower.start_at(Position(1, 4))
+    poll = follower.poll(0.0)
+    erasure = HostChange(*name, Action.ERASE, keys=key_of_tag(7), number=5)
+    page = Page([erasure], Position(1, 5))
+    with follower.copying(name, [bytes(64)]) as copy:
+        assert follower.receive(poll, page) == [erasure]
+    assert copy.is_outdated
+    follower.erasing.add(5)
+    follower.advance(poll, page)
+    assert follower.last_change(name, [bytes(64)]) == 5
+    assert (follower.has_applied(4), follower.has_applied(5)) == (True, False)
+    follower.erasing.clear()
+    assert follower.has_applied(5)

@@ -22,7 +22,7 @@ from kvorum.node.data.tombstone_log import decode_page, namespace_digest
 from kvorum.node.engine.events.base import NamespaceId, NamespaceRecord, ReplicaBlock
 from kvorum.node.engine.events.tiers import ColdRows
 from kvorum.node.ipc.change_messages import BeginRestore, ChangeKind
-from kvorum.node.ipc.host_messages import ApplyHostChanges, LoadProgress, SavedProgress
+from kvorum.node.ipc.host_messages import ApplyHostChanges, LoadProgress, SavedProgress, WaitErasure
 from kvorum.node.ipc.server import Handlers
 from kvorum.node.runtime.driver import Driver
 from kvorum.placement.hosts.changes import Action, HostChange, Position
@@ -41,13 +41,15 @@ class HostProgress:
     `sync_pins` is None on a host without drives.
 
     Attributes:
-        position: the changes up to here are applied.
+        position: the changes up to here are applied, or are running erasures.
+        before_erasures: the position before each of those, by its number, oldest first.
     """
 
     def __init__(
         self, driver: Driver, outbox: HostOutbox, sync_pins: Callable[[], Awaitable[None]] | None
     ) -> None:
         self.position = Position(0, 0)
+        self.before_erasures: dict[int, Position] = {}
         self._driver = driver
         self._outbox = outbox
         self._sync_pins = sync_pins
@@ -70,7 +72,7 @@ class HostProgress:
         self._requeued.clear()  # the restore has ended
         while self._marks and self._marks[0][0] <= self._outbox.logged:
             _, self._logged_ms = self._marks.popleft()
-        epoch, number, pending = self.position
+        epoch, number, pending = next(iter(self.before_erasures.values()), self.position)
         return {_EPOCH: epoch, _NUMBER: number, _PENDING: pending, _LOGGED: self._logged_ms or 0}
 
     async def sync(self) -> None:
@@ -119,20 +121,21 @@ class HostChanges:
         self._history = history
         self._progress = progress
         self._discard_pulls = discard_pulls
+        self._erasures: dict[int, asyncio.Task[int]] = {}
 
     def handlers(self) -> Handlers:
         """Return its handlers, which replace those of `ChangeHistory`."""
         return {
             LoadProgress: self._load,
             ApplyHostChanges: self._apply,
+            WaitErasure: self._wait_erasure,
             BeginRestore: self._begin_restore,
         }
 
     async def _load(self, _: LoadProgress) -> SavedProgress:
         return self._progress.load(await self._history.begin_catch_up())
 
-    async def _apply(self, request: ApplyHostChanges) -> list[tuple[int, int]]:
-        erased = []
+    async def _apply(self, request: ApplyHostChanges) -> None:
         for change in request.changes:
             record = self._driver.engine.namespace(NamespaceId(*change.name))
             if record is None or record.deleted:
@@ -142,21 +145,34 @@ class HostChanges:
             if change.action is Action.DISCARD:
                 await self._discard(record.id)
             elif change.action is Action.ERASE:
-                if count := await self._erase(record.id, change.tag):
-                    erased.append((change.clock, count))
+                self._start_erasure(record.id, change)
             elif change.action is not Action.EXPIRE:  # blocks in the index expire by themselves
                 self._change_blocks(change)
         self._progress.position = request.position
         # After a crash, a delete that is applied again would also remove a later store.
         self._history.checkpoint_soon()
-        return erased
 
-    async def _erase(self, name: NamespaceId, tag: int) -> int:
+    def _start_erasure(self, name: NamespaceId, change: HostChange) -> None:
         def is_covered(block: ReplicaBlock) -> bool:
-            return block.namespace == name and tag in tags_of(block.owner)
+            return block.namespace == name and change.tag in tags_of(block.owner)
 
-        self._discard_pulls(range(limits.SLOTS), is_covered)
-        return (await self._history.erase(name, tag, ANY_CLOCK)).blocks
+        async def erase() -> int:
+            erased = await self._history.erase(name, change.tag, ANY_CLOCK)
+            del self._progress.before_erasures[change.number]
+            self._history.checkpoint_soon()
+            return erased.blocks
+
+        if change.number not in self._erasures:  # a page is applied again after a timeout
+            self._discard_pulls(range(limits.SLOTS), is_covered)
+            self._progress.before_erasures[change.number] = self._progress.position
+            self._erasures[change.number] = asyncio.create_task(erase(), name="erasure")
+
+    async def _wait_erasure(self, request: WaitErasure) -> int:
+        if request.number not in self._erasures:  # its namespace is deleted
+            return 0
+        count = await self._erasures[request.number]
+        self._erasures.pop(request.number, None)
+        return count
 
     def _change_blocks(self, change: HostChange) -> None:
         removed = self._driver.apply(ApplyHostChange(change))

@@ -16,7 +16,7 @@ from kvorum.node.engine.index.table import LIVE, NO_ROW
 from kvorum.node.engine.state import State
 
 _SEARCHED_ROWS: Final = 131_072
-_ERASED_ROWS: Final = 512
+_ERASED_ROWS: Final = 320
 """Of one event, so that it takes a few milliseconds."""
 
 
@@ -44,7 +44,8 @@ class ErasureHandler:
         if len(rows) > _ERASED_ROWS:
             rows, end = rows[:_ERASED_ROWS], rows[_ERASED_ROWS]
         count, pinned = 0, []
-        for row in rows:
+        # The ends of prompts go first, or the eviction policy would relink all that follows.
+        for row in sorted(rows, key=table.index.__getitem__, reverse=True):
             if not table.flags[row] & LIVE:  # it was dropped with an ancestor
                 continue
             if self._is_pinned(row, event.spared):

@@ -361,15 +361,18 @@ class PartTable:
 
     def free(self, first: int) -> None:
         """Free a block's parts and their arena memory."""
-        runs = self.runs
-        while first != NO_ROW:
-            after = runs.next[first]
-            if runs.state[first] == OFFLOADED:
-                runs.state[first] = UNUSED
-                runs.release(first)
+        self.free_many([first])
+
+    def free_many(self, firsts: list[int]) -> None:
+        """`free` the parts of many blocks."""
+        runs, resident = self.runs, []
+        for run in self.runs_of_many(firsts) if firsts else ():
+            if runs.state[run] == OFFLOADED:
+                runs.state[run] = UNUSED
+                runs.release(run)
             else:
-                self.allocator.free(first)
-            first = after
+                resident.append(run)
+        self.allocator.free_many(resident)
 
 
 def rank(group: int, clock: int, *, overwrite: bool) -> tuple[bool, int, int]:

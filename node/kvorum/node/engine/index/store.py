@@ -300,8 +300,7 @@ class BlockStore:
         return unused
 
     def _free(self, runs: list[int]) -> None:
-        for run in runs:
-            self.parts.free(run)
+        self.parts.free_many(runs)
 
     # Removal
 

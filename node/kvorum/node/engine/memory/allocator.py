@@ -320,6 +320,20 @@ class Allocator:
         self._list(run)
         return size * GRANULE_BYTES
 
+    def free_many(self, freed: Sequence[int]) -> None:
+        """`free` runs. Neighbors are joined first, which spares the lists of holes most changes."""
+        runs, joined = self.runs, NO_ROW
+        for run in sorted(freed, key=runs.start.__getitem__):
+            if joined != NO_ROW and runs.above[joined] == run and runs.state[run] == LIVE:
+                self.bump_generation(run)
+                self._absorb(joined, run)
+                continue
+            if joined != NO_ROW:
+                self.free(joined)
+            joined = run
+        if joined != NO_ROW:
+            self.free(joined)
+
     def holes(self) -> Iterator[int]:
         """Yield the free runs, from the largest size class down."""
         for level in reversed(range(self._levels.bit_length())):

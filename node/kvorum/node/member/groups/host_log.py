@@ -52,8 +52,9 @@ FORGET_DRIVES_AFTER_S: Final = 86_400.0
 _BARRIER_PAUSE_S: Final = 0.02
 _BARRIER_S: Final = 2.0
 _COMMIT_S: Final = 5.0
-_ERASE_S: Final = 30.0
-"""How long an erasure waits for the hosts, each of which may remove millions of blocks."""
+_ERASE_S: Final = 4.0
+"""How long an erasure waits until the hosts have begun it, and its time to respond."""
+_ERASE_POLL_S: Final = 0.05
 _QUEUED_MAX: Final = 16_384
 _BATCH_OPERATIONS: Final = 256
 _CHECK_S: Final = 10.0
@@ -152,9 +153,17 @@ class HostLog:
         ]
         await self.append(changes, deadline_s)
         unconfirmed = await self._registry.settle(ends_s - time.monotonic(), _ERASE_S)
+        while erasing := self._erasing_hosts():
+            if time.monotonic() > ends_s - _ERASE_S:
+                raise UnavailableError(f"these hosts are still erasing: {', '.join(erasing)}")
+            await asyncio.sleep(_ERASE_POLL_S)
         reports = [entry.report.erased_blocks for entry in self._registry.hosts.values()]
         counts = [sum(report.get(change.clock, 0) for report in reports) for change in changes]
         return counts, unconfirmed
+
+    def _erasing_hosts(self) -> list[str]:
+        hosts = self._registry.hosts.items()
+        return sorted(name for name, x in hosts if x.serves_pulls and x.report.running_erasures)
 
     async def append(
         self, changes: Sequence[HostChange], deadline_s: float = _COMMIT_S, *, wait: bool = False
