@@ -43,14 +43,14 @@ def test_commands_for_a_tenant(shared_cluster, contacted_hosts, tmp_path, capsys
 
     with both_routes.engines("direct", shared_cluster.endpoints, tmp_path) as start:
         engine = start()
-        engine.serve(PROMPT, kv_transfer_params={"kvorum": {"user": "ann"}})
+        engine.serve(PROMPT, kv_transfer_params={"kvorum": {"user": "operated"}})
         contacted, namespace = contacted_hosts(), f"--namespace={engine.side.client.namespace}"
         whole, system = (f"--tokens={','.join(map(str, PROMPT[:end]))}" for end in (512, 256))
         eventually(lambda: kvorum("explain", namespace, whole)[0] == 0, "the hosts' directory")
         assert kvorum("lookup", namespace, whole)[1]["tokens_found"] == 512
         assert kvorum("pin", namespace, system, "--name=system")[1]["pinned_blocks"] == 2
         assert len(kvorum("pins", namespace)[1]["pins"]) == 1
-        assert kvorum("erase", "--user=ann")[1]["blocks"] == 2
+        assert kvorum("erase", "--user=operated")[1]["blocks"] == 2
         found = kvorum("explain", namespace, whole)[1]
         assert found["tokens_found"] == 256
         assert kvorum("unpin", namespace, "system")[0] == 0

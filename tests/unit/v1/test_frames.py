@@ -257,7 +257,7 @@ async def replicate(
 @pytest.fixture
 async def channel() -> AsyncIterator[grpc.aio.Channel]:
     server = grpc.aio.server()
-    methods = ("Lookup", "Delete", "Touch", "Pin", "Unpin", "ResolveWrite")
+    methods = ("Lookup", "Delete", "Erase", "Touch", "Pin", "Unpin", "ResolveWrite")
     cache: Any = SimpleNamespace(Get=get, Put=put, Stat=stat, **dict.fromkeys(methods))
     generic = frames.generic_only(server)
     frames.serve_cache_frames(generic, get, put)

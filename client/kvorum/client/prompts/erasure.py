@@ -73,7 +73,7 @@ def erase_owned(
     chains = ChainOps(client)
     if not chains.members_keep_owners():
         return
-    counts, handled = Counter[str](), set[tuple[str, bytes]]()
+    counts, kept, handled = Counter[str](), Counter[str](), set[tuple[str, bytes]]()
     while True:  # until the members have left nothing new
         erased = chains.run(partial(erase_on_members, owner.tag, namespace))
         counts.update({name: erased.count(name) for name in erased.blocks})
@@ -83,7 +83,9 @@ def erase_owned(
             handled.update((name, key) for key in new)
             if new:
                 with open_pins(name) as pins:
-                    counts[name] += _release_remaining(pins, new, owner, tally)
+                    own = _release_remaining(pins, new, owner, tally)
+                    counts[name] += len(own) if pins.chains.is_strong() else 0
+                kept[name] += len(new) - len(own)
                 is_repeated = True
         if not is_repeated:
             break
@@ -91,22 +93,25 @@ def erase_owned(
     try:
         erased = chains.run(partial(erase_on_hosts, owner.tag, namespace))
         tally.unconfirmed |= erased.unconfirmed
-        counts |= Counter({name: erased.count(name) for name in erased.blocks})  # the greater
+        # Hosts also drop their copies of the kept blocks, and have those of the members' too.
+        counts |= Counter({name: erased.count(name) - kept[name] for name in erased.blocks})
     finally:
+        tally.kept += kept.total()
         tally.blocks += counts.total()
         tally.recorded += counts.total()
 
 
-def _release_remaining(pins: PinnedPrefixes, blocks: BlockSet, owner: Owner, tally: Tally) -> int:
-    """Unpin the blocks that must not stay. Strong ones have no pins, so delete and count them."""
+def _release_remaining(
+    pins: PinnedPrefixes, blocks: BlockSet, owner: Owner, tally: Tally
+) -> BlockSet:
+    """Unpin the blocks that must not stay, or delete them on the strong tier, and return them."""
     is_strong = pins.chains.is_strong()
     own = _end_pins(pins, blocks, owner, () if is_strong else blocks)
-    tally.kept += len(blocks) - len(own)
     if is_strong:
         pins.chains.delete_blocks(own, tally.unconfirmed)
-        return len(own)
-    pins.chains.unpin_blocks(own)  # a salt's may have pins without an entry
-    return 0
+    else:
+        pins.chains.unpin_blocks(own)  # a salt's may have pins without an entry
+    return own
 
 
 def erase_listed(

@@ -86,6 +86,7 @@ async def delete(block_ops: BlockOps) -> int:
         SimpleNamespace(
             strong=True, map_digest=bytes(32), namespace="n", fingerprint_digest=bytes(64),
             replicas_of=lambda _: MEMBERS, local=False, home=None, without_home=lambda: meta,
+            reads_hosts=False,
         ),
     )  # fmt: skip
     return await block_ops.delete(meta, [BLOCK], time.monotonic() + 5.0)

@@ -24,7 +24,9 @@ async def mapped_pool():
     transport = BulkTransport(mock.Mock(), ClientSettings(), None, loopback_only=True)
     transport.executor = mock.Mock(submit=operator.call)
     member = Member(NODE, "a", 0, "127.0.0.1:1")
-    transport.update_members(mock.Mock(strong=False, data_nodes=[member], map_digest=DIGEST))
+    transport.update_members(
+        mock.Mock(strong=False, is_relayed=False, data_nodes=[member], map_digest=DIGEST)
+    )
     (pool,) = transport._pools.values()
     pool.set_session(TOKEN, math.inf, [Endpoint(Transport.SHM, "socket")], DIGEST)
     pool.hello_running = True
