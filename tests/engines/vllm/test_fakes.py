@@ -66,6 +66,8 @@ def test_a_request_grows_and_is_hashed_alike(originals):
         seen += [[key in request.block_hashes for key in other.block_hashes] for other in others]
         names = Request.__annotations__.keys() - {"arrival_time", "status", "all_token_ids"}
         fields = {name: getattr(request, name) for name in names if "hash" not in name}
+        # The connector reads nothing else of them.
+        fields["sampling_params"] = getattr(request.sampling_params, "extra_args", None)
         return seen, fields, request.status.name, request.is_finished(), skips_loads(request)
 
     assert observe(Fakes()) == observe(originals)
