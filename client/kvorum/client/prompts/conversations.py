@@ -82,6 +82,11 @@ class _Branch(msgspec.Struct, frozen=True, omit_defaults=True):
     tokens: int = 0  # if the keys are not one per block of tokens
     is_label: bool = False  # an engine's, whose blocks carry their owner
     salt: str = ""
+    listed_until: float = 0.0  # a Unix time; 0 if the entry itself expires
+
+    @property
+    def has_expired(self) -> bool:
+        return 0 < self.listed_until <= time.time()
 
 
 class ConversationIndex:
@@ -130,7 +135,15 @@ class ConversationIndex:
         with self._store.best_effort():
             keys = self._chains.keys(tokens, extras)
             shared_blocks = shared_tokens // self._chains.block_tokens
-            branch = _Branch(str(conversation), keys, shared_blocks, time.time(), salt=salt)
+            now = time.time()
+            branch = _Branch(
+                str(conversation),
+                keys,
+                shared_blocks,
+                now,
+                salt=salt,
+                listed_until=now + self._ttl_s,
+            )
             try:
                 self._add(user, branch)
             except OverloadedError:
@@ -150,7 +163,7 @@ class ConversationIndex:
         if not branch.is_label:
             self._table.put(self._path_entry(keys, names[-1]), b"")
         if branch.salt:
-            self._write(_salted(branch.salt, names[-1]), _Branch("", keys, 0, branch.updated_at))
+            self._write(_salted(branch.salt, names[-1]), replace(branch, conversation="", salt=""))
         existing = set(self._names(owner))
         for blocks, name in enumerate(names[:-1]):
             if name not in existing:
@@ -179,11 +192,11 @@ class ConversationIndex:
         for hashed, branches in by_namespace.items():
             if hashed in namespaces:
                 with _open_pins(self._store, self._pins.client, namespaces[hashed]) as pins:
-                    ConversationIndex(pins, ttl_s=self._ttl_s).remove_unused(branches)
+                    ConversationIndex(pins).remove_unused(branches)
                 continue
             for name in branches:  # their blocks were deleted with their namespace
                 found = self._table.get(f"u/{hashed}/{name}")
-                if found and self._has_expired(branch := decode_record(found.value, _Branch)):
+                if found and (branch := decode_record(found.value, _Branch)).has_expired:
                     self._table.delete(f"p/{hashed}/{_path(branch.keys)}/{name}")
                     self._table.delete(f"u/{hashed}/{name}")
 
@@ -191,20 +204,17 @@ class ConversationIndex:
         """Internal: remove those expired branches whose cached blocks are all in other ones."""
         for name in names:
             branch = self._branch(name)
-            if branch is None or not self._has_expired(branch):
+            if branch is None or not branch.has_expired:
                 continue
             in_use = 0 if name.startswith(_SALT) else self._blocks_in_use(branch, name)
             stats = self._chains.stat(branch.keys)[in_use:] if branch.keys else ()
             if {stat.reason for stat in stats}.isdisjoint({None, *UNREACHABLE}):
                 self._remove(name, branch)
 
-    def _has_expired(self, branch: _Branch) -> bool:
-        return branch.updated_at + self._ttl_s <= time.time()
-
     def _listed(self, owner: str) -> list[_Branch]:
         """Return the branches that have not expired, latest first."""
         branches = self._read(owner).values()
-        return [one for one in branches if one.conversation and not self._has_expired(one)]
+        return [one for one in branches if one.conversation and not one.has_expired]
 
     def conversations(self, user: Id) -> list[Conversation]:
         """Return a user's conversations, latest first; none after a cluster failure."""
@@ -271,7 +281,7 @@ class ConversationIndex:
                 continue
             if branch.salt and (keys := [key for key in branch.keys if key in (kept or ())]):
                 remainder = f"{_SALT}{branch.salt}/{short_name(keys[-1])}"
-                self._write(remainder, _Branch("", keys, 0, branch.updated_at))
+                self._write(remainder, _Branch("", keys, 0, 0.0, listed_until=time.time()))
             self._remove(name, branch)
         return kept
 
