@@ -42,7 +42,7 @@ ALLOWED = {
     "MembershipService.Join": "member",
 }
 """The nodes on which a host may call each RPC. Every other call must be denied."""
-DENIED = 94
+DENIED = 95
 """The number of other RPCs, so that adding one takes a decision here."""
 
 
