@@ -11,12 +11,13 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections import defaultdict
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Final
 
 from kvorum.core import limits
 from kvorum.core.status.reuse import ReuseSample, bucket_of
+from kvorum.core.structures.columns import present
 from kvorum.node.engine.index.namespaces import Namespace
 
 ENTRIES_MAX: Final = 4_096
@@ -95,10 +96,10 @@ class ReuseSampler:
             if key[_HASH] <= limit:
                 self.add(key, slots[at], sizes_bytes[at], is_fresh=are_fresh(at))
 
-    def forget(self, key: bytes) -> None:
-        """Remove a block that more memory would not have kept, such as a deleted one."""
-        if (entry := self._entries.pop(key, None)) is not None:
-            self._remove(bisect_left(self._stamps, entry.stamp))
+    def forget(self, keys: Iterable[bytes]) -> None:
+        """Remove blocks that more memory would not have kept, such as deleted ones."""
+        for key in present(self._entries, keys):
+            self._remove(bisect_left(self._stamps, self._entries.pop(key).stamp))
 
     def count(self, hit_tokens: int, missed_tokens: int) -> None:
         """Record the result of lookups. A miss is compulsory unless `look_up` sampled its reuse."""

@@ -2,21 +2,22 @@
 
 from __future__ import annotations
 
-from collections.abc import Container
 from typing import Final
 
 import numpy as np
+from numpy.typing import NDArray
 
 from kvorum.core.owners import USER_MASK
-from kvorum.core.structures.columns import gather
-from kvorum.node.engine.events.base import Miss
+from kvorum.core.structures.columns import flattened, gather
 from kvorum.node.engine.events.blocks import EraseBlocks, ErasedPage
 from kvorum.node.engine.index.namespaces import Namespace
 from kvorum.node.engine.index.table import LIVE, NO_ROW
 from kvorum.node.engine.state import State
 
-_SEARCHED_ROWS: Final = 131_072
-_ERASED_ROWS: Final = 320
+_Rows = NDArray[np.intp]
+
+_SEARCHED_ROWS: Final = 32_768
+_ERASED_ROWS: Final = 512
 """Of one event, so that it takes a few milliseconds."""
 
 
@@ -27,7 +28,6 @@ class ErasureHandler:
         self._namespaces = state.namespaces
         self._rows = state.rows
         self._store = state.store
-        self._history = state.history
         self._erasures = state.erasures
 
     def erase(self, event: EraseBlocks) -> ErasedPage:
@@ -40,63 +40,59 @@ class ErasureHandler:
         if not namespace.has_owners:
             return ErasedPage(0, [], None)
         end = event.start + _SEARCHED_ROWS
-        rows = self._select(namespace, event, slice(event.start, end))
+        page = slice(event.start, end)
+        rows = np.flatnonzero(self._are_covered(namespace, event, page)) + event.start
         if len(rows) > _ERASED_ROWS:
-            rows, end = rows[:_ERASED_ROWS], rows[_ERASED_ROWS]
-        count, pinned = 0, []
-        # The ends of prompts go first, or the eviction policy would relink all that follows.
-        for row in sorted(rows, key=table.index.__getitem__, reverse=True):
-            if not table.flags[row] & LIVE:  # it was dropped with an ancestor
-                continue
-            if self._is_pinned(row, event.spared):
-                pinned.append((table.key[row], table.slot[row]))
-            else:
-                count += self._drop(namespace, event, self._top(event, row))
+            rows, end = rows[:_ERASED_ROWS], int(rows[_ERASED_ROWS])
+        is_pinned = self._are_pinned(event, rows)
+        pinned = [(table.key[row], table.slot[row]) for row in rows[is_pinned].tolist()]
+        count = 0 if is_pinned.all() else self._drop(namespace, event, rows[~is_pinned])
         return ErasedPage(count, pinned, end if end < len(table.flags) else None)
 
-    def _select(self, namespace: Namespace, event: EraseBlocks, part: slice) -> list[int]:
-        table, tag = self._rows, np.uint64(event.tag)
-        users = table.all_user[part]
-        selected = (table.all_salt[part] == tag) | (users == tag)
-        selected |= users & np.uint64(USER_MASK) == tag
-        selected &= table.all_ns_id[part] == namespace.number
-        selected &= table.all_flags[part] & LIVE > 0
-        selected &= table.all_clock[part] <= np.uint64(event.clock)
-        rows: list[int] = (np.flatnonzero(selected) + part.start).tolist()
-        return rows
-
-    def _is_pinned(self, row: int, spared: Container[bytes]) -> bool:
-        return self._rows.pins[row] > 0 or self._rows.key[row] in spared
-
-    def _is_erased(self, event: EraseBlocks, row: int) -> bool:
+    def _drop(self, namespace: Namespace, event: EraseBlocks, rows: _Rows) -> int:
+        """Drop blocks, and the erased ones that they are connected to; return how many."""
         table = self._rows
-        user = table.user[row]
-        is_owned = event.tag in (table.salt[row], user, user & USER_MASK)
-        is_earlier = table.clock[row] <= event.clock
-        return is_owned and is_earlier and not self._is_pinned(row, event.spared)
+        tops: set[int] = set()
+        while len(rows):
+            is_inner = self._have_erased_parent(namespace, event, rows)
+            tops.update(rows[~is_inner].tolist())
+            rows = np.setdiff1d(table.all_parent_row[rows[is_inner]], rows)
+        below = np.unique(flattened(map(table.subtree, tops)))
+        is_erased = self._are_erased(namespace, event, below)
+        is_inner = self._have_erased_parent(namespace, event, below)
+        # Other owners' blocks after a shared prefix wait until that is stored again.
+        for row in below[is_inner & ~is_erased].tolist():
+            self._store.orphan(namespace, row)
+        return self._store.erase(below[is_erased & ~is_inner].tolist())
 
-    def _top(self, event: EraseBlocks, row: int) -> int:
-        """Return the first of the erased blocks that lead to this one."""
-        parents = self._rows.parent_row
-        while parents[row] != NO_ROW and self._is_erased(event, parents[row]):
-            row = parents[row]
-        return row
+    def _are_covered(
+        self, namespace: Namespace, event: EraseBlocks, rows: _Rows | slice
+    ) -> NDArray[np.bool_]:
+        table, tag = self._rows, np.uint64(event.tag)
+        users = table.all_user[rows]
+        covered: NDArray[np.bool_] = (table.all_salt[rows] == tag) | (users == tag)
+        covered |= users & np.uint64(USER_MASK) == tag
+        covered &= table.all_ns_id[rows] == namespace.number
+        covered &= table.all_flags[rows] & LIVE > 0
+        covered &= table.all_clock[rows] <= np.uint64(event.clock)
+        return covered
 
-    def _drop(self, namespace: Namespace, event: EraseBlocks, top: int) -> int:
-        """Drop a block and the erased blocks that follow it; return how many."""
-        erased, has_others = [top], False
-        for row in erased:  # the list grows, with each child after its parent
-            for child in self._rows.children(row):
-                if self._is_erased(event, child):
-                    erased.append(child)
-                else:
-                    has_others = True
-        keys = gather(self._rows.key, erased)
-        if has_others:  # they follow a shared prefix, and wait until that is stored again
-            for row in reversed(erased):
-                self._store.drop_alone(namespace, row, Miss.INVALIDATED)
-        else:
-            self._store.drop(top, Miss.INVALIDATED)
-        # Engines take an invalidated block for wrong KV, and would drop their own caches.
-        self._history.forget(namespace, keys)
-        return len(keys)
+    def _are_pinned(self, event: EraseBlocks, rows: _Rows) -> NDArray[np.bool_]:
+        pinned: NDArray[np.bool_] = self._rows.all_pins[rows] > 0
+        if event.spared:
+            keys = gather(self._rows.key, rows.tolist())
+            pinned |= np.array([key in event.spared for key in keys], np.bool_)
+        return pinned
+
+    def _are_erased(
+        self, namespace: Namespace, event: EraseBlocks, rows: _Rows
+    ) -> NDArray[np.bool_]:
+        return self._are_covered(namespace, event, rows) & ~self._are_pinned(event, rows)
+
+    def _have_erased_parent(
+        self, namespace: Namespace, event: EraseBlocks, rows: _Rows
+    ) -> NDArray[np.bool_]:
+        parents = self._rows.all_parent_row[rows].astype(np.intp)
+        found: NDArray[np.bool_] = parents != NO_ROW
+        found[found] = self._are_erased(namespace, event, parents[found])
+        return found

@@ -1,7 +1,7 @@
 """Finds, replaces and removes the visible blocks, which `insertion` adds.
 
 Blocks leave in batches, by `_drop` or, if they stay on disk, by `_offload`. A batch lies in one
-segment and has each block before its parent. A single block is a batch of one.
+namespace and has each block before its parent. A single block is a batch of one.
 """
 
 from __future__ import annotations
@@ -13,12 +13,14 @@ from typing import cast
 
 from kvorum.core.structures.columns import (
     fill,
+    flattened,
     gather,
     group_sums,
     grouped,
     records,
     scaled,
     scatter,
+    sorted_by,
 )
 from kvorum.node.engine.context import EngineContext
 from kvorum.node.engine.events.base import DropCold, Effect, Miss, ReplicaBlock, SegmentEvicted
@@ -216,7 +218,7 @@ class BlockStore:
         self._namespaces.numbered(rows.ns_id[row]).add_used(growth)
         self._retention.replace_runs(row, old, new)
         self.index_bytes += parts.index_bytes(new) - parts.index_bytes(old)
-        self._free(self._leave_to_readers([row], [old]))
+        self.parts.free_many(self._leave_to_readers([row], [old]))
 
     def promote(self, rows: list[int], runs: Sequence[int]) -> list[int]:
         """Attach arena runs to cold blocks, which keep their copies; return each one's bytes."""
@@ -292,47 +294,53 @@ class BlockStore:
                 unused.append(run)
                 continue
             fill((parts.runs.owner,), parts.runs_of(run), NO_ROW)
-            for part in parts.runs_of(run):  # a client with its offset must not start a read now
-                parts.allocator.bump_generation(part)
+            # A client with its offset must not start a read now.
+            parts.allocator.bump_generations(parts.runs_of(run))
             drain = self._drains[run] = _Drain(count, parts.arena_bytes(run))
             self.draining_bytes += drain.arena_bytes
             self.index_bytes += parts.index_bytes(run)
         return unused
-
-    def _free(self, runs: list[int]) -> None:
-        self.parts.free_many(runs)
 
     # Removal
 
     def drop(self, row: int, reason: Miss) -> list[int]:
         """Drop a block and its descendants; return their rows."""
         gone = self.rows.subtree(row)
-        self._free(self._drop(gone[::-1], reason))
+        self.parts.free_many(self._drop(gone[::-1], [row], reason))
         return gone
+
+    def erase(self, tops: list[int]) -> int:
+        """Drop separate subtrees of one namespace, and return how many blocks they had.
+
+        Later misses give no reason: engines take an invalidated block for wrong KV, and would drop
+        their own caches.
+        """
+        # The ends of prompts go first, or the eviction policy would relink all that follows.
+        gone = flattened(map(self.rows.subtree, sorted_by(self.rows.index, tops)))
+        self.parts.free_many(self._drop(gone[::-1], tops, Miss.INVALIDATED, is_recorded=False))
+        return len(gone)
 
     def drop_alone(self, namespace: Namespace, row: int, reason: Miss) -> None:
         """Drop a block that will be copied again. Its descendants wait for it as orphans."""
-        descendants = self.untrack_subtree(row)[1:]
         if self.rows.pins[row]:
             self.orphaned_ms = self._clock.now_ms
-        for one in reversed(descendants):
+        for child in list(self.rows.children(row)):
+            self.orphan(namespace, child)
+        self.drop(row, reason)
+
+    def orphan(self, namespace: Namespace, row: int) -> None:
+        """Detach a block from its parent, which the caller must drop next."""
+        rows = self.rows
+        subtree = rows.subtree(row)
+        for one in reversed(subtree):
             # An unreachable block cannot be used, so it must not stay pinned.
             self._retention.unpin(one)
-        self._orphan_children(namespace, row)
-        self.drop(row, reason)
-        for one in descendants:
-            self.rows.flags[one] &= ~REACHABLE
+        self._retention.untrack(reversed(subtree))
+        rows.unlink(row)
+        namespace.orphans.setdefault(rows.parent[row], {})[row] = None
+        for one in subtree:
+            rows.flags[one] &= ~REACHABLE
             self._retention.refresh(one)
-
-    def _orphan_children(self, namespace: Namespace, row: int) -> None:
-        """Turn the children of a block into orphans."""
-        rows = self.rows
-        children = list(rows.children(row))
-        for child in children:
-            rows.unlink(child)
-        rows.hot[row] = 0
-        if children:
-            namespace.orphans.setdefault(rows.key[row], {}).update(dict.fromkeys(children))
 
     def drop_coldest(self) -> bool:
         """Drop a long-cold block; return whether there was one."""
@@ -346,7 +354,7 @@ class BlockStore:
 
     def evict(self, row: int) -> None:
         """Free a block's arena memory; it becomes cold if it has a copy, else it is dropped."""
-        self._free(self.evict_chain([row]))
+        self.parts.free_many(self.evict_chain([row]))
 
     def evict_chain(self, chain: list[int]) -> list[int]:
         """`evict` a block and its next ancestors; return their runs, still allocated.
@@ -358,23 +366,18 @@ class BlockStore:
             return self._offload(chain)
         if self.rows.child[chain[0]] != NO_ROW:  # its cold descendants are useless without it
             chain = self.rows.subtree(chain[-1])[::-1]
-        return self._drop(chain, Miss.EVICTED)
+        return self._drop(chain, chain[-1:], Miss.EVICTED)
 
     def offload_inner(self, row: int) -> None:
         """Make a block cold-only that may have resident descendants."""
-        descendants = self.untrack_subtree(row)[1:]
-        self._free(self._offload([row]))
-        for one in descendants:
+        subtree = self.rows.subtree(row)
+        self._retention.untrack(reversed(subtree))
+        self.parts.free_many(self._offload([row]))
+        for one in subtree[1:]:
             flags = self.rows.flags[one]
             if flags & REACHABLE and not flags & COLD:
                 self._retention.track([one])
             self._retention.refresh(one)
-
-    def untrack_subtree(self, row: int) -> list[int]:
-        """Remove a subtree from the eviction policy, leaves first; return its rows."""
-        subtree = self.rows.subtree(row)
-        self._retention.untrack(reversed(subtree))
-        return subtree
 
     def _offload(self, rows: list[int]) -> list[int]:
         """Make a chain cold-only; return the payloads that the caller must free or reuse."""
@@ -394,12 +397,13 @@ class BlockStore:
         self._lose_resident_child(table.parent_row[top])
         return self._leave_to_readers(rows, runs)
 
-    def _drop(self, rows: list[int], reason: Miss) -> list[int]:
-        """Drop a whole subtree; return the payloads that the caller must free or reuse."""
-        table, top = self.rows, rows[-1]
-        namespace = self._namespaces.numbered(table.ns_id[top])
-        parent_row = table.parent_row[top]
-        was_resident = not table.flags[top] & COLD
+    def _drop(
+        self, rows: list[int], tops: list[int], reason: Miss, *, is_recorded: bool = True
+    ) -> list[int]:
+        """Drop the whole subtrees of `tops`; return the payloads to free or reuse."""
+        table = self.rows
+        namespace = self._namespaces.numbered(table.ns_id[tops[0]])
+        hot_parents = [table.parent_row[top] for top in tops if not table.flags[top] & COLD]
         runs = gather(table.run, rows)
         part_runs = self.parts.runs_of_many(runs)
         size_bytes = self.parts.arena_bytes_of_many(part_runs)
@@ -418,20 +422,23 @@ class BlockStore:
                 size_bytes += self.parts.size_bytes(table.run[row])
                 self.copies.unmark_cold((row,))
         self._counters.drop(reason, len(rows), size_bytes, is_named=not namespace.deleted)
-        self._forget_keys(namespace, rows, reason)
+        keys = self._forget_keys(namespace, rows, reason)
+        if is_recorded:
+            self._history.record(namespace, keys, Miss.INVALIDATED if namespace.deleted else reason)
         if namespace.had_ttl:
             for row in rows:
                 self.expiry.discard(row)
                 self._adaptive_ttl.end(row, self._clock.now_ms, is_over=reason is Miss.EXPIRED)
 
-        self._unlink(namespace, top)
+        for top in tops:
+            self._unlink(namespace, top)
         unused = self._leave_to_readers(rows, runs)
         table.close(rows)
-        if was_resident:
+        for parent_row in hot_parents:
             self._lose_resident_child(parent_row)
         return unused
 
-    def _forget_keys(self, namespace: Namespace, rows: list[int], reason: Miss) -> None:
+    def _forget_keys(self, namespace: Namespace, rows: list[int], reason: Miss) -> list[bytes]:
         table = self.rows
         keys = gather(table.key, rows)
         for key in keys:
@@ -439,10 +446,9 @@ class BlockStore:
         for listener in self._key_listeners:
             listener(namespace, keys, False)
         namespace.sums.add_many(keys, gather(table.slot, rows), gather(table.group, rows), -1)
-        self._history.record(namespace, keys, Miss.INVALIDATED if namespace.deleted else reason)
         if reason is not Miss.EVICTED:
-            for key in keys:
-                self._reuse.forget(key)
+            self._reuse.forget(keys)
+        return keys
 
     def _lose_resident_child(self, row: int) -> None:
         if row != NO_ROW:

@@ -18,7 +18,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from kvorum.core.errors import InternalError, InvalidArgumentError
-from kvorum.core.structures.columns import fill, scatter
+from kvorum.core.structures.columns import fill, gather, scaled, scatter, sorted_by
 from kvorum.node.engine.index.table import NO_ROW, ColumnTable
 
 UNUSED: Final = 0
@@ -283,20 +283,21 @@ class Allocator:
         self._used += total
         return self._cut(run, sizes) if len(sizes) > 1 else [run]
 
-    def bump_generation(self, run: int) -> None:
-        """Increment a run's generation counter before its memory is reused.
+    def bump_generations(self, runs: Sequence[int]) -> None:
+        """Increment the generation counters of runs before their memory is reused.
 
         Shared-memory readers compare the counter to detect reuse. Runs share counters, so false
         positives are possible.
         """
-        ledger = self.ledger
-        entry = generation_index(self.offset(run), len(ledger))
-        ledger[entry] = ledger[entry] % _ENTRY_MAX + 1  # never 0
+        ledger, entries = self.ledger, len(self.ledger)
+        for offset in scaled(self.runs.start, runs, GRANULE_BYTES):
+            entry = generation_index(offset, entries)
+            ledger[entry] = ledger[entry] % _ENTRY_MAX + 1  # never 0
 
     def reuse(self, runs: Sequence[int]) -> None:
         """Prepare allocated runs for other parts, as if they were freed and allocated again."""
+        self.bump_generations(runs)
         for run in runs:
-            self.bump_generation(run)
             self.runs.strip(run)
 
     def free(self, run: int) -> int:
@@ -304,7 +305,7 @@ class Allocator:
         runs = self.runs
         if runs.state[run] != LIVE:
             raise InternalError(f"run {run} is not allocated")
-        self.bump_generation(run)
+        self.bump_generations((run,))
         size = runs.size[run]
         self._used -= size
         runs.strip(run)
@@ -322,17 +323,20 @@ class Allocator:
 
     def free_many(self, freed: Sequence[int]) -> None:
         """`free` runs. Neighbors are joined first, which spares the lists of holes most changes."""
-        runs, joined = self.runs, NO_ROW
-        for run in sorted(freed, key=runs.start.__getitem__):
-            if joined != NO_ROW and runs.above[joined] == run and runs.state[run] == LIVE:
-                self.bump_generation(run)
-                self._absorb(joined, run)
-                continue
-            if joined != NO_ROW:
-                self.free(joined)
-            joined = run
-        if joined != NO_ROW:
-            self.free(joined)
+        runs, ordered = self.runs, sorted_by(self.runs.start, freed)
+        if len({*ordered}) != len(ordered) or {*gather(runs.state, ordered)} - {LIVE}:
+            raise InternalError("cannot free a run that is not allocated")
+        aboves = gather(runs.above, ordered)
+        starts = [at for at, run in enumerate(ordered) if not at or run != aboves[at - 1]]
+        for start, end in pairwise([*starts, len(ordered)]):
+            run, *neighbors = ordered[start:end]
+            if neighbors:
+                self.bump_generations(neighbors)
+                runs.size[run] += sum(gather(runs.size, neighbors))
+                self._chain(run, aboves[end - 1])
+                fill((runs.state,), neighbors, UNUSED)
+                runs.release_many(neighbors)
+            self.free(run)
 
     def holes(self) -> Iterator[int]:
         """Yield the free runs, from the largest size class down."""
@@ -351,7 +355,7 @@ class Allocator:
         runs = self.runs
         hole, above, size = runs.below[run], runs.above[run], runs.size[run]
         source = self.offset(run)
-        self.bump_generation(run)
+        self.bump_generations((run,))
         self._unlist(hole)
         # Sliding joins the next hole in one move, and that hole must not become the target.
         is_between = above != NO_ROW and runs.state[above] == FREE and runs.size[above] >= size
