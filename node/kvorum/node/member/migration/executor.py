@@ -42,7 +42,6 @@ from kvorum.node.member.migration.pins import (
     marked_records,
 )
 from kvorum.node.member.replication.comparison import DeleteAuditor, ReplicaComparer, count_fitting
-from kvorum.node.member.replication.in_use import InUseComparer
 from kvorum.node.member.replication.replicator import new_queue
 from kvorum.node.member.replication.stream import ReplicationStream
 from kvorum.node.member.replication.throttle import BackfillThrottle, NodeThrottle
@@ -233,7 +232,6 @@ class ShardCopier:
         self._driver = context.driver
         self._streams = streams
         self._comparers: dict[str, ReplicaComparer] = {}
-        self._in_use_comparers: dict[str, InUseComparer] = {}
         self._passes: dict[Hashable, _MissingBlocks] = {}
         self._pins = PinFinder(context)
 
@@ -392,15 +390,6 @@ class ShardCopier:
             self._comparers[member.name] = comparer
         return comparer
 
-    def _in_use_comparer(self, member: Member) -> InUseComparer:
-        comparer = self._in_use_comparers.get(member.name)
-        if comparer is None:
-            channels, lifecycle = self._context.channels, self._context.lifecycle
-            whole = self._comparer(member)
-            comparer = InUseComparer(member, whole, channels, self._driver, lifecycle)
-            self._in_use_comparers[member.name] = comparer
-        return comparer
-
     async def _missing_blocks(
         self, member: Member, request: BackfillRequest
     ) -> AsyncGenerator[Replicate, None]:
@@ -413,11 +402,9 @@ class ShardCopier:
             if (in_zone := self._streams.zone_targets(request.shard, record)) is not None:
                 takes = [member in in_zone] * zones
             slots = [slot for slot in request.slots if takes[slot % zones]]
-            if request.in_use_only:
-                missing = self._in_use_comparer(member).missing(record.id, slots)
-            else:
-                comparer = self._comparer(member)
-                missing = comparer.missing(record.id, slots, releasing=request.releasing)
+            missing = self._comparer(member).missing(
+                record.id, slots, releasing=request.releasing, in_use_only=request.in_use_only
+            )
             async for found in missing:
                 for block in await self._not_deleted(record, found):
                     yield block

@@ -4,6 +4,9 @@
 slots. For buckets that differ, the peer sends a sketch from which the local engine decodes the
 difference.
 
+A disk holds about thirty times the blocks of the arena. Sketches would compare them all, so the
+keys of the blocks in use can be sent instead, and nothing waits for the rest of a disk.
+
 A sketch cannot distinguish an evicted block from a deleted one, so `DeleteAuditor` also sends pages
 of block keys for the peer to check against its tombstones.
 
@@ -45,6 +48,7 @@ from kvorum.node.engine.events.cluster import (
     GetDigest,
     ListBlocks,
     NamespaceDigest,
+    Page,
     PinMark,
     PinResults,
     slots_of,
@@ -53,7 +57,7 @@ from kvorum.node.member.cluster.heartbeat import heartbeat_request
 from kvorum.node.member.replication.pins import PinSender
 from kvorum.node.runtime.driver import EngineClient
 from kvorum.placement.topology import Member
-from kvorum.v1 import replication_pb2
+from kvorum.v1 import replication_pb2, shard_pb2
 
 CALL_S: Final = 5.0
 CURRENT_LAG_MS_MAX: Final = 10_000
@@ -140,13 +144,15 @@ class ReplicaComparer:
         *,
         releasing: bool = False,
         periodic: bool = False,
+        in_use_only: bool = False,
         delivered: Callable[[], Awaitable[bool]] | None = None,
     ) -> AsyncIterator[tuple[Replicate, ...]]:
         """Send the pins in `slots`, and yield the blocks that the peer lacks, pinned ones first.
 
         Apart from pinned blocks, a peer gets only what fits without an eviction. Set `releasing` if
         this node is about to drop the slots. Block age and the peer's free space are then ignored.
-        For `periodic`, see `PinSender.send`.
+        They are also ignored with `in_use_only`; see `ListBlocks` for which blocks are in use. For
+        `periodic`, see `PinSender.send`.
 
         A peer with a disk offers its room in steps. `delivered` waits until the blocks so far have
         arrived, and returns whether to request the next step.
@@ -156,7 +162,11 @@ class ReplicaComparer:
             if fresh := tuple(block for block in found if block.key not in pinned):
                 pinned.update(block.key for block in fresh)
                 yield fresh
-        async for found in self.compare(namespace, slots, releasing=releasing, delivered=delivered):
+        if in_use_only:
+            others = self._compare_in_use(namespace, slots)
+        else:
+            others = self.compare(namespace, slots, releasing=releasing, delivered=delivered)
+        async for found in others:
             yield tuple(block for block in found if block.key not in pinned)
 
     async def compare(
@@ -217,6 +227,35 @@ class ReplicaComparer:
                     planned._replace(slots=part)
                     for part in (planned.slots[:half], planned.slots[half:])
                 )
+
+    async def _compare_in_use(
+        self, namespace: NamespaceId, slots: Collection[int]
+    ) -> AsyncIterator[tuple[Replicate, ...]]:
+        differing, start = await self.differing_slots(namespace, slots), 0
+        if not differing:
+            return
+        while True:
+            event = ListBlocks(namespace, differing, start, in_use_only=True)
+            page = await self._driver.apply(event)
+            if page.blocks:
+                yield await self._lacking(namespace, page)
+            start = page.following
+            if not start:
+                return
+
+    async def _lacking(self, namespace: NamespaceId, page: Page) -> tuple[Replicate, ...]:
+        request = shard_pb2.GetGroupsRequest(
+            context=self._request_context,
+            tenant=namespace.tenant,
+            namespace=namespace.name,
+            keys=[block.key for block in page.blocks],
+        )
+        response = await self._peer.call(self._peer.moves.GetGroups, request, CALL_S)
+        return tuple(
+            block
+            for at, block in enumerate(page.blocks)
+            if response.groups.get(at) != page.groups[at]
+        )
 
     async def differing_slots(
         self, namespace: NamespaceId, slots: Collection[int]
@@ -311,6 +350,22 @@ def _width(differences: float) -> int:
     """Return the sketch width for `differences`. Each unit of width decodes two."""
     wanted = max(_WIDTH_MIN, min(differences / 2, _WIDTH_MAX))
     return 1 << math.ceil(math.log2(wanted))
+
+
+async def stored_groups(
+    driver: EngineClient, request: shard_pb2.GetGroupsRequest
+) -> shard_pb2.GetGroupsResponse:
+    """Respond to a comparison of the blocks in use.
+
+    Raises:
+        KvorumError: the namespace is unknown, or the keys are invalid or too many.
+    """
+    namespace = NamespaceId(request.tenant, request.namespace)
+    record = driver.record(namespace)
+    digest = b"" if record is None else record.fingerprint.digest()
+    infos = await driver.apply(Stat(namespace, digest, tuple(request.keys)))
+    groups = {at: info.group for at, info in enumerate(infos) if info.miss is None}
+    return shard_pb2.GetGroupsResponse(groups=groups)
 
 
 class DeleteAuditor:

@@ -29,7 +29,6 @@ from kvorum.node.member.cluster.membership import Membership
 from kvorum.node.member.replication.anti_entropy import is_spread
 from kvorum.node.member.replication.comparison import CALL_S, ReplicaComparer, count_fitting
 from kvorum.node.member.replication.holding import HeldBlocks, HoldRequester
-from kvorum.node.member.replication.in_use import InUseComparer
 from kvorum.node.member.replication.replicator import Replicator
 from kvorum.node.member.replication.stream import ReplicationStream
 from kvorum.node.runtime.driver import EngineClient
@@ -91,11 +90,7 @@ class Backfill:
             name: ReplicaComparer(stream.peer, channels, driver, lifecycle)
             for name, stream in self._streams.items()
         }
-        self._in_use_comparers = {
-            name: InUseComparer(stream.peer, self._comparers[name], channels, driver, lifecycle)
-            for name, stream in self._streams.items()
-            if config.cold_dir
-        }
+        self._has_disk = bool(config.cold_dir)
         self.held = HeldBlocks(driver)
         self._hold_requester = HoldRequester(self._streams, driver, channels, lifecycle)
         self._refills: dict[str, Transfer] = {}
@@ -156,7 +151,7 @@ class Backfill:
             await self._send_in_passes(stream, transfer, whole_disk=False)
             await self._return_held(stream, transfer)
             transfer.done.set()
-            if self._in_use_comparers:
+            if self._has_disk:
                 await self._send_in_passes(stream, transfer, whole_disk=True)
         except KvorumError as error:
             _LOG.debug("refill interrupted: peer=%s: %s", name, error)
@@ -261,10 +256,9 @@ class Backfill:
             slots = _slots(len(self._streams) + 1, record, wanted)
             # Migration fills incoming slots.
             slots = [slot for slot in slots if self._served_slots.map.shard_of(slot) == shard]
-            if self._in_use_comparers and not whole_disk:
-                missing = self._in_use_comparers[name].missing(record.id, slots)
-            else:
-                missing = self._comparers[name].missing(record.id, slots, releasing=True)
+            missing = self._comparers[name].missing(
+                record.id, slots, releasing=True, in_use_only=self._has_disk and not whole_disk
+            )
             async for found in missing:
                 count = count_fitting(found, transfer.room_bytes) if whole_disk else len(found)
                 await self._queue(stream, found[:count], transfer)

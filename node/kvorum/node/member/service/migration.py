@@ -23,7 +23,7 @@ from kvorum.node.control.rpc.interceptor import ConcurrencyLimit, Context, remai
 from kvorum.node.member.migration.coordinator import Rebalancer, RebalanceTarget
 from kvorum.node.member.migration.executor import MigrationExecutor
 from kvorum.node.member.migration.pins import find_pins, pin_usage
-from kvorum.node.member.replication.in_use import stored_groups
+from kvorum.node.member.replication.comparison import stored_groups
 from kvorum.node.member.replication.throttle import NodeThrottle
 from kvorum.node.member.strong.tier import StrongHost
 from kvorum.node.runtime.driver import EngineClient

@@ -122,8 +122,11 @@ class FullMember:
         self.peer = MEMBERS[1]
         self.queue = ReplicationQueue(100, 100)  # always empty
 
-    async def missing(self, *_: object, releasing: bool) -> AsyncIterator[tuple[Replicate, ...]]:
+    async def missing(
+        self, *_: object, releasing: bool, in_use_only: bool
+    ) -> AsyncIterator[tuple[Replicate, ...]]:
         assert releasing
+        assert not in_use_only
         yield block(SLOT), block(SLOT)
         yield (block(SLOT),)
 
