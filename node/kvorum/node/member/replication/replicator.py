@@ -13,7 +13,6 @@ import asyncio
 import logging
 from collections import Counter
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
 from typing import Final
 
 from kvorum.core.errors import KvorumError
@@ -41,7 +40,7 @@ from kvorum.node.member.replication.stream import ReplicationStream
 from kvorum.node.member.replication.throttle import BackfillThrottle, NodeThrottle
 from kvorum.node.runtime.driver import EngineClient
 from kvorum.placement.topology import ClusterMap, Member
-from kvorum.v1 import common_pb2, replication_pb2
+from kvorum.v1 import cluster_pb2, common_pb2, replication_pb2
 
 _LOG: Final = logging.getLogger(__name__)
 
@@ -195,24 +194,6 @@ class Refetcher:
             namespace=namespace_id.name,
             blocks=[common_pb2.BlockRef(key=one.key, slot=one.slot) for one in wanted],
         )
-
-
-@dataclass(frozen=True, slots=True)
-class PeerReport:
-    """Status of the replication stream to one peer; see `kvorum.v1.PeerStatus`."""
-
-    node: str
-    zone: str
-    connected: bool
-    lag_entries: int
-    lag_bytes: int
-    lag_ms: int
-    overflowed_entries: int
-    refused_entries: int
-    capacity_entries: int
-    capacity_bytes: int
-    payload_bytes: int
-    wire_bytes: int
 
 
 class Replicator:
@@ -392,18 +373,22 @@ class Replicator:
             await asyncio.sleep(min(left_s, FLUSH_POLL_S))
         return sum(len(stream.queue) for stream in self.streams.values())
 
+    def lost_entries(self) -> int:
+        """Return the entries that were dropped from a queue or rejected by a peer."""
+        return sum(one.queue.overflowed + one.queue.refused for one in self.streams.values())
+
     def sent_bytes(self) -> Counter[NamespaceId]:
         """Return the bytes sent to other zones per namespace, after compression."""
         return sum((stream.traffic.wire_bytes for stream in self.streams.values()), Counter())
 
-    def reports(self) -> list[PeerReport]:
+    def reports(self) -> list[cluster_pb2.PeerStatus]:
         """Return the status of every stream."""
         now_ms = self._clock.now_ms()
         reports = []
         for stream in self.streams.values():
             lag = stream.queue.lag(now_ms)
             reports.append(
-                PeerReport(
+                cluster_pb2.PeerStatus(
                     node=stream.peer.name,
                     zone=stream.peer.zone,
                     connected=stream.connected,
@@ -411,7 +396,6 @@ class Replicator:
                     lag_bytes=lag.bytes,
                     lag_ms=lag.ms,
                     overflowed_entries=stream.queue.overflowed,
-                    refused_entries=stream.queue.refused,
                     capacity_entries=stream.queue.capacity_entries,
                     capacity_bytes=stream.queue.capacity_bytes,
                     payload_bytes=stream.traffic.payload_bytes,

@@ -16,7 +16,7 @@ from kvorum.node.engine.status import NamespaceUsage
 from kvorum.node.member.cluster.membership import Membership, MemberState
 from kvorum.node.member.context import ServiceContext
 from kvorum.node.member.groups.edge_registry import OffloadFeed
-from kvorum.node.member.replication.replicator import PeerReport, Replicator
+from kvorum.node.member.replication.replicator import Replicator
 from kvorum.node.member.reporting.audits import STATUS_NAMESPACES_MAX, audit_statuses
 from kvorum.node.member.reporting.monitor import Monitor
 from kvorum.node.member.strong.quotas import strong_usage
@@ -188,7 +188,7 @@ class ClusterService(cluster_pb2_grpc.ClusterServiceServicer):
             | {name: getattr(status, name) for name in _GAUGES}
             | self._refusal_and_queue_counters(peers, counters.get("refill_unsent_blocks", 0))
             | counters,
-            peers=[_peer_status(peer) for peer in peers],
+            peers=peers,
             namespaces=[namespace_status(use, tenant, sent_bytes[use.id]) for use in shown],
             hot_slots=dict(status.hot_slots),
             http_url=lifecycle.http_url,
@@ -246,11 +246,11 @@ class ClusterService(cluster_pb2_grpc.ClusterServiceServicer):
         )
 
     def _refusal_and_queue_counters(
-        self, peers: Iterable[PeerReport], unsent: int
+        self, peers: Iterable[cluster_pb2.PeerStatus], unsent: int
     ) -> dict[str, int]:
         admission = self._node.admission
         queued = sum(peer.lag_entries for peer in peers)
-        lost = sum(peer.overflowed_entries + peer.refused_entries for peer in peers)
+        lost = self._replicator.lost_entries()
         return {
             "batches": admission.stats.batches,
             "batched_calls": admission.stats.batched_calls,
@@ -277,20 +277,4 @@ def _group_status(status: Status) -> cluster_pb2.GroupStatus:
         log_bytes=status.log_bytes,
         halted=status.halted,
         refused={name: peer.refused for name, peer in status.peers.items() if peer.refused},
-    )
-
-
-def _peer_status(peer: PeerReport) -> cluster_pb2.PeerStatus:
-    return cluster_pb2.PeerStatus(
-        node=peer.node,
-        zone=peer.zone,
-        connected=peer.connected,
-        lag_entries=peer.lag_entries,
-        lag_bytes=peer.lag_bytes,
-        lag_ms=peer.lag_ms,
-        overflowed_entries=peer.overflowed_entries,
-        capacity_entries=peer.capacity_entries,
-        capacity_bytes=peer.capacity_bytes,
-        payload_bytes=peer.payload_bytes,
-        wire_bytes=peer.wire_bytes,
     )
