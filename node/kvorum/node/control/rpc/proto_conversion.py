@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from dataclasses import asdict
 from typing import Final
 
+from kvorum.consensus.machines.control.migrations import MoveEntry
 from kvorum.core import limits
 from kvorum.core.config.codec_policy import codec_policy_of
 from kvorum.core.errors import (
@@ -48,6 +49,7 @@ from kvorum.v1 import (
     common_pb2,
     namespace_pb2,
     replication_pb2,
+    shard_pb2,
     status,
     usage_pb2,
 )
@@ -483,4 +485,16 @@ def edge_message(edge: Edge) -> cluster_pb2.Member:
         address=edge.address,
         incarnation=edge.incarnation,
         has_host_token=edge.has_host_token,
+    )
+
+
+def batch_message(entry: MoveEntry, now_ms: int) -> shard_pb2.MoveBatch:
+    """Convert a migration batch to protobuf. `now_ms` is the control group's log time."""
+    return shard_pb2.MoveBatch(
+        number=entry.number,
+        source=entry.batch.source,
+        target=entry.batch.target,
+        slots=len(entry.batch.slots),
+        step=entry.step.name.lower(),
+        since_s=max(now_ms - entry.changed_ms, 0) / 1000,
     )

@@ -13,7 +13,7 @@ import contextlib
 import logging
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Final, NamedTuple, Protocol
+from typing import Final, Protocol
 
 from kvorum.consensus.machines.command import Kind, Outcome, Result
 from kvorum.consensus.machines.control.commands import (
@@ -24,7 +24,6 @@ from kvorum.consensus.machines.control.commands import (
 )
 from kvorum.consensus.machines.control.machine import ControlMachine
 from kvorum.consensus.machines.control.migrations import (
-    MoveEntry,
     PlanMoves,
     StepMove,
     cancel_moves,
@@ -35,14 +34,16 @@ from kvorum.core.errors import InvalidArgumentError, KvorumError, UnavailableErr
 from kvorum.node.control.cluster.fencing import check_fence
 from kvorum.node.control.cluster.group import Group, require_control
 from kvorum.node.control.lifecycle import Lifecycle
+from kvorum.node.control.rpc.proto_conversion import batch_message
 from kvorum.node.member.groups.groups import Groups
 from kvorum.node.member.migration.context import MigrationContext, rate_limit_of, set_throttle
 from kvorum.node.member.migration.pins import PinRoomCheck
 from kvorum.node.runtime.process import wait_for_event
-from kvorum.placement.move_driver import MoveDriver, Order, Progress, progress
+from kvorum.placement.move_driver import MoveDriver, Order, progress
 from kvorum.placement.moves import Action, Batch, MoveStep, batches, cancelled
 from kvorum.placement.plan import Move, plan
 from kvorum.placement.topology import ClusterMap
+from kvorum.v1 import shard_pb2
 
 LEASE_NAME: Final = "moves"
 TTL_S: Final = 5.0
@@ -348,22 +349,6 @@ class RebalanceTarget:
     fence: int = 0
 
 
-class RebalanceStatus(NamedTuple):
-    """Progress of the latest migration plan.
-
-    Attributes:
-        entries: the plan's batches.
-        driver: the coordinating node; empty if there is none.
-        now_ms: the control group's log time.
-    """
-
-    entries: Sequence[MoveEntry]
-    progress: Progress
-    bytes_per_s: int
-    driver: str
-    now_ms: int
-
-
 class Rebalancer:
     """Starts, inspects, throttles and cancels migrations through the control group.
 
@@ -413,20 +398,23 @@ class Rebalancer:
             retry_after_s=1.0,
         )
 
-    async def state(self, deadline_s: float) -> RebalanceStatus:
+    async def state(self, deadline_s: float) -> shard_pb2.GetMovesResponse:
         """Return the progress of the latest plan."""
         control = self._control()
         await control.barrier(deadline_s)
         machine, now_ms = control.machine, control.machine.clock_ms
         entries = machine.moves.table.records()
         owners = () if machine.slots is None else machine.slots.owners
+        done = progress(entries, owners, now_ms)
         held = machine.leases.table.get(LEASE_NAME.encode())
-        return RebalanceStatus(
-            entries,
-            progress(entries, owners, now_ms),
-            rate_limit_of(machine),
-            held.holder if held is not None and held.expires_ms > now_ms else "",
-            now_ms,
+        return shard_pb2.GetMovesResponse(
+            slots=done.slots,
+            moved=done.moved,
+            cancelled=done.cancelled,
+            eta_s=done.eta_s,
+            bytes_per_s=rate_limit_of(machine),
+            driver=held.holder if held is not None and held.expires_ms > now_ms else "",
+            batches=[batch_message(entry, now_ms) for entry in entries],
         )
 
     async def throttle(self, bytes_per_s: int, deadline_s: float) -> None:

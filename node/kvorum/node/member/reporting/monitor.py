@@ -15,6 +15,7 @@ from typing import Final, NoReturn
 from kvorum.core.errors import KvorumError
 from kvorum.core.status.histogram import Histogram
 from kvorum.core.status.supply import add_supply
+from kvorum.node.control.rpc.proto_conversion import batch_message
 from kvorum.node.engine.events.base import NamespaceId
 from kvorum.node.ipc.messages import GetTimings, Ping
 from kvorum.node.member.cluster.hosts import HostRegistry
@@ -26,7 +27,7 @@ from kvorum.node.member.reporting.hosts import HostActivity
 from kvorum.node.member.reporting.models import model_statuses
 from kvorum.node.runtime.driver import EngineClient
 from kvorum.node.runtime.request_counts import CallStats
-from kvorum.v1 import cluster_pb2, shard_pb2, usage_pb2
+from kvorum.v1 import cluster_pb2, usage_pb2
 
 _LOG: Final = logging.getLogger(__name__)
 
@@ -216,15 +217,6 @@ class Monitor:
         """Return the recent traffic, and the unfinished migration batches if they are known."""
         activity = cluster_pb2.NodeActivity(samples=self._samples)
         if (control := self._groups.control) is not None:
-            activity.moves.extend(
-                shard_pb2.MoveBatch(
-                    number=entry.number,
-                    source=entry.batch.source,
-                    target=entry.batch.target,
-                    slots=len(entry.batch.slots),
-                    step=entry.step.name.lower(),
-                    since_s=max(control.machine.clock_ms - entry.changed_ms, 0) / 1000,
-                )
-                for entry in control.machine.moves.active()
-            )
+            moves, now_ms = control.machine.moves, control.machine.clock_ms
+            activity.moves.extend(batch_message(entry, now_ms) for entry in moves.active())
         return activity

@@ -80,26 +80,7 @@ class ShardService(shard_pb2_grpc.ShardServiceServicer):
     ) -> shard_pb2.GetMovesResponse:
         """Return the progress of the latest plan."""
         self._authorizer.admin(request.context, context)
-        state = await self._rebalancer.state(remaining_s())
-        return shard_pb2.GetMovesResponse(
-            slots=state.progress.slots,
-            moved=state.progress.moved,
-            cancelled=state.progress.cancelled,
-            eta_s=state.progress.eta_s,
-            bytes_per_s=state.bytes_per_s,
-            driver=state.driver,
-            batches=[
-                shard_pb2.MoveBatch(
-                    number=entry.number,
-                    source=entry.batch.source,
-                    target=entry.batch.target,
-                    slots=len(entry.batch.slots),
-                    step=entry.step.name.lower(),
-                    since_s=max(state.now_ms - entry.changed_ms, 0) / 1000,
-                )
-                for entry in state.entries
-            ],
-        )
+        return await self._rebalancer.state(remaining_s())
 
     async def ThrottleMoves(
         self, request: shard_pb2.ThrottleMovesRequest, context: Context

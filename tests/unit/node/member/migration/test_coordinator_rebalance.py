@@ -47,7 +47,7 @@ async def test_rebalance_is_previewed_started_tracked_and_cancelled() -> None:
     assert control.log.entries == []
     assert await service.rebalance(RebalanceTarget(remove=(1,), bytes_per_s=77), CALL_S) == shown
     state = await service.state(CALL_S)
-    assert (state.progress.slots, state.progress.moved, state.bytes_per_s) == (HALF, 0, 77)
+    assert (state.slots, state.moved, state.bytes_per_s) == (HALF, 0, 77)
     assert state.driver == ""
     with pytest.raises(InvalidArgumentError, match="already in progress"):
         await service.rebalance(RebalanceTarget(remove=(0,)), CALL_S)
@@ -55,8 +55,8 @@ async def test_rebalance_is_previewed_started_tracked_and_cancelled() -> None:
     control.log.walk(first, MoveStep.SWITCH)
     assert await service.cancel((), CALL_S) == len(shown) - 1
     state = await service.state(CALL_S)
-    assert state.progress.moved == len(first.batch.slots)
-    assert state.progress.cancelled == HALF - len(first.batch.slots)
+    assert state.moved == len(first.batch.slots)
+    assert state.cancelled == HALF - len(first.batch.slots)
 
 
 async def test_rebalance_with_nothing_to_move_creates_no_plan() -> None:
