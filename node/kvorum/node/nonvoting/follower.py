@@ -8,7 +8,13 @@ from dataclasses import dataclass, field
 from kvorum.consensus.machines.change_feed import Change
 from kvorum.core.errors import IncarnationError, UnavailableError
 from kvorum.node.control.cluster.channels import PeerChannels, request_context
-from kvorum.node.control.cluster.control_view import SILENCE_S_MAX, ControlUpdate, ControlView
+from kvorum.node.control.cluster.control_view import (
+    SILENCE_S_MAX,
+    ControlUpdate,
+    ControlView,
+    control_changes,
+    update_of,
+)
 from kvorum.node.control.cluster.group import CONTROL_SHARD
 from kvorum.node.control.cluster.peer import rpc_errors
 from kvorum.node.control.cluster.slot_map import ServedSlots
@@ -107,7 +113,7 @@ class ControlFollower:
         self, member: Member, recent: Iterable[group_pb2.ControlChange], revision: int
     ) -> None:
         """Apply a member's recent changes, and fetch whatever else its `revision` needs."""
-        if changes := [one for one in _changes(recent) if one.revision > self.view.revision]:
+        if changes := [one for one in control_changes(recent) if one.revision > self.view.revision]:
             await self.view.apply_update(ControlUpdate((*changes,), changes[-1].revision))
         while self.view.revision < revision:
             await self.view.apply_update(await self._next_update(member))
@@ -120,7 +126,7 @@ class ControlFollower:
         try:
             with rpc_errors(member.name):
                 async for update in call:
-                    changes += _changes(update.changes)
+                    changes += control_changes(update.changes)
                     if changes and not update.more:
                         return ControlUpdate((*changes,), update.revision, update.whole)
         finally:
@@ -182,12 +188,7 @@ class ControlFollower:
                         raise UnavailableError(f"{member.name} lacks revision {overdue}")
                     overdue = self._wanted_revision  # an idle member reports once a second
                     self._node.salts.update(update.tenant_salts)
-                    changes = _changes(update.changes)
-                    yield ControlUpdate((*changes,), update.revision, update.whole, update.more)
-
-
-def _changes(messages: Iterable[group_pb2.ControlChange]) -> list[Change]:
-    return [Change(one.revision, one.kind, one.name, one.value) for one in messages]
+                    yield update_of(update)
 
 
 async def _ignore_move(*_: object) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import OrderedDict
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Final, Protocol
 
@@ -49,6 +49,7 @@ from kvorum.node.runtime.driver import EngineClient
 from kvorum.placement.credentials import Credential
 from kvorum.placement.slots import SlotMap
 from kvorum.placement.topology import Member
+from kvorum.v1 import group_pb2
 
 UPDATE_CHANGES_MAX: Final = 256
 UPDATE_BYTES_MAX: Final = 2 << 20
@@ -79,6 +80,17 @@ class ControlUpdate:
     revision: int
     whole: bool = False
     more: bool = False
+
+
+def control_changes(messages: Iterable[group_pb2.ControlChange]) -> tuple[Change, ...]:
+    """Convert changes from protobuf."""
+    return tuple(Change(one.revision, one.kind, one.name, one.value) for one in messages)
+
+
+def update_of(message: group_pb2.FollowResponse) -> ControlUpdate:
+    """Convert an update from protobuf."""
+    changes = control_changes(message.changes)
+    return ControlUpdate(changes, message.revision, message.whole, message.more)
 
 
 class ControlFeed:

@@ -18,7 +18,6 @@ from kvorum.consensus.etcd import startup
 from kvorum.consensus.etcd.settings import EtcdSettings
 from kvorum.consensus.interface import Consensus, LeaderChanged
 from kvorum.consensus.machines.base import Machine
-from kvorum.consensus.machines.change_feed import Change
 from kvorum.consensus.machines.control.machine import ControlMachine
 from kvorum.consensus.machines.shard.machine import ShardMachine
 from kvorum.core import error_fields
@@ -211,14 +210,7 @@ class Groups:
         if self._feed is not None:
             return self._feed.updates(revision)
         self._controllers.append(self._controllers.pop(0))  # rotate on each attempt
-        return self._remote_updates(self._controllers[0], revision)
-
-    async def _remote_updates(self, name: str, revision: int) -> AsyncIterator[ControlUpdate]:
-        async for update in self.client.follow(name, revision):
-            changes = tuple(
-                Change(one.revision, one.kind, one.name, one.value) for one in update.changes
-            )
-            yield ControlUpdate(changes, update.revision, update.whole, update.more)
+        return self.client.follow(self._controllers[0], revision)
 
     def all(self) -> tuple[ReplicaGroup[ShardMachine] | ReplicaGroup[ControlMachine], ...]:
         """Return the groups that are open."""

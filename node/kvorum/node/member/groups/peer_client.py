@@ -15,10 +15,11 @@ from kvorum.core.errors import (
     UnavailableError,
 )
 from kvorum.node.control.cluster.channels import PeerChannels, request_context
-from kvorum.node.control.cluster.peer import rpc_errors
+from kvorum.node.control.cluster.control_view import ControlUpdate, update_of
+from kvorum.node.control.cluster.peer import Peer, rpc_errors
 from kvorum.node.control.cluster.slot_map import ClusterMapStore
 from kvorum.placement.hosts.grants import Scope
-from kvorum.v1 import group_pb2, group_pb2_grpc, status
+from kvorum.v1 import group_pb2, status
 
 _DEFINITE = frozenset(
     {
@@ -46,7 +47,7 @@ class GroupClient:
         self._map_store = map_store
         self._channels = channels
         self._request_context = request_context(map_digest)
-        self._stubs: dict[str, group_pb2_grpc.GroupServiceAsyncStub] = {}
+        self._peers: dict[str, Peer] = {}
 
     def knows(self, name: str) -> bool:
         """Return whether `name` is a member of the cluster."""
@@ -65,7 +66,7 @@ class GroupClient:
             context=self._request_context, group=group, command=command
         )
         try:
-            response = await self._stub(name).Propose(
+            response = await self._peer(name).groups.Propose(
                 request, timeout=timeout_s, metadata=self._channels.metadata
             )
         except grpc.aio.AioRpcError as error:
@@ -79,10 +80,8 @@ class GroupClient:
             KvorumError: it is not the leader or did not respond.
         """
         request = group_pb2.BarrierRequest(context=self._request_context, group=group)
-        with rpc_errors(name):
-            response = await self._stub(name).Barrier(
-                request, timeout=timeout_s, metadata=self._channels.metadata
-            )
+        peer = self._peer(name)
+        response = await peer.call(peer.groups.Barrier, request, timeout_s)
         return response.index
 
     async def submit(
@@ -112,7 +111,7 @@ class GroupClient:
             only_if_listed=only_if_listed,
         )
         try:
-            response = await self._stub(name).Submit(
+            response = await self._peer(name).groups.Submit(
                 request, timeout=timeout_s, metadata=self._channels.metadata
             )
         except grpc.aio.AioRpcError as error:
@@ -126,10 +125,7 @@ class GroupClient:
             KvorumError: it timed out or did not respond.
         """
         request = group_pb2.SettleRequest(context=self._request_context, revision=revision)
-        with rpc_errors(name):
-            await self._stub(name).Settle(
-                request, timeout=timeout_s, metadata=self._channels.metadata
-            )
+        await self._settle(name, request, timeout_s)
 
     async def committed_revision(self, name: str, timeout_s: float) -> int:
         """Return a control revision that includes all changes committed before the call.
@@ -138,10 +134,7 @@ class GroupClient:
             KvorumError: the control group's member `name` has no quorum or did not respond.
         """
         request = group_pb2.SettleRequest(context=self._request_context, barrier=True)
-        with rpc_errors(name):
-            response = await self._stub(name).Settle(
-                request, timeout=timeout_s, metadata=self._channels.metadata
-            )
+        response = await self._settle(name, request, timeout_s)
         return response.committed_revision
 
     async def leases_left_s(
@@ -158,37 +151,37 @@ class GroupClient:
             tenant=scope.tenant,
             namespace=scope.namespace,
         )
-        with rpc_errors(name):
-            response = await self._stub(name).Settle(
-                request, timeout=timeout_s, metadata=self._channels.metadata
-            )
+        response = await self._settle(name, request, timeout_s)
         return {host: left_ms / 1000 for host, left_ms in response.leases_left_ms.items()}
 
-    async def follow(self, name: str, revision: int) -> AsyncIterator[group_pb2.FollowResponse]:
+    async def follow(self, name: str, revision: int) -> AsyncIterator[ControlUpdate]:
         """Yield the control updates after `revision` as `name` applies them.
 
         Raises:
             KvorumError: `name` is unreachable or not in the control group.
         """
         request = group_pb2.FollowRequest(context=self._request_context, revision=revision)
-        call = self._stub(name).Follow(request, metadata=self._channels.metadata)
+        call = self._peer(name).groups.Follow(request, metadata=self._channels.metadata)
         try:
-            async for step in call:
-                yield step
-        except grpc.aio.AioRpcError as error:
-            raise status.from_rpc_error(error, name) from error
+            with rpc_errors(name):
+                async for response in call:
+                    yield update_of(response)
         finally:
             call.cancel()
 
-    def _stub(self, name: str) -> group_pb2_grpc.GroupServiceAsyncStub:
+    async def _settle(
+        self, name: str, request: group_pb2.SettleRequest, timeout_s: float
+    ) -> group_pb2.SettleResponse:
+        peer = self._peer(name)
+        return await peer.call(peer.groups.Settle, request, timeout_s)
+
+    def _peer(self, name: str) -> Peer:
         if not self.knows(name):
             raise UnavailableError(f"{name} is not a member of the cluster")
-        stub = self._stubs.get(name)
-        if stub is None:
-            member = self._map_store.map.member(name)
-            stub = group_pb2_grpc.GroupServiceStub(self._channels.batches(member).channel)
-            self._stubs[name] = stub
-        return stub
+        if name not in self._peers:
+            channel = self._channels.batches(self._map_store.map.member(name)).channel
+            self._peers[name] = Peer(name, channel, self._channels.metadata)
+        return self._peers[name]
 
 
 def _proposal_error(error: grpc.aio.AioRpcError, name: str) -> KvorumError:
