@@ -1,4 +1,4 @@
-"""The interface to a consensus group, the names and members of groups, and change notification."""
+"""The interface to a consensus group, the names of groups, and change notification."""
 
 from __future__ import annotations
 
@@ -14,7 +14,6 @@ from kvorum.consensus.machines.command import Kind, Proposal, Result
 from kvorum.consensus.machines.control.machine import ControlMachine
 from kvorum.core import error_fields
 from kvorum.core.errors import UnavailableError
-from kvorum.placement.topology import ClusterMap, Member
 from kvorum.system import periodic
 
 M_co = TypeVar("M_co", bound=Machine, covariant=True)
@@ -117,12 +116,6 @@ def require_control(control: Group[ControlMachine] | None) -> Group[ControlMachi
 def shard_group(shard: int) -> str:
     """Return the name of a shard's group."""
     return f"shard-{shard}"
-
-
-def members_of(cluster_map: ClusterMap, shard: int) -> tuple[Member, ...]:
-    """Return a shard's members sorted by zone. Member i has bit i in a manifest's zones."""
-    found = [member for member in cluster_map.members if member.shard == shard]
-    return tuple(sorted(found, key=lambda member: member.zone))
 
 
 class KeepaliveTimer:

@@ -16,7 +16,7 @@ from kvorum.consensus.machines.control.commands import join_node
 from kvorum.consensus.machines.shard.commands import set_namespace
 from kvorum.core import error_fields
 from kvorum.core.errors import KvorumError, OutcomeUnknownError, UnavailableError
-from kvorum.node.control.cluster.group import CONTROL, CONTROL_SHARD, members_of, shard_group
+from kvorum.node.control.cluster.group import CONTROL, CONTROL_SHARD, shard_group
 from kvorum.node.member.cluster.hosts import HostRegistry
 from kvorum.node.member.groups.groups import Groups
 from kvorum.node.member.groups.member_changes import MemberChange
@@ -58,7 +58,7 @@ class ControlClient:
         return tuple(one.name for one in self._map_store.map.members if one != own)
 
     def _names(self, shard: int) -> list[str]:
-        return [one.name for one in members_of(self._map_store.map, shard)]
+        return [one.name for one in self._map_store.map.shard_members(shard)]
 
     async def submit(self, kind: Kind, body: bytes, deadline_s: float) -> tuple[Result, int]:
         """Submit a command; return its result and a control revision that includes it.

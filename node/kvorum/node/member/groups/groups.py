@@ -31,7 +31,6 @@ from kvorum.node.control.cluster.control_view import ControlFeed, ControlUpdate,
 from kvorum.node.control.cluster.group import (
     CONTROL,
     CONTROL_SHARD,
-    members_of,
     require_control,
     shard_group,
 )
@@ -101,7 +100,7 @@ class Backends:
             InvalidArgumentError: a setting is invalid, or the `etcd` extra is not installed.
             InternalError: see `kvorum.consensus.errors`.
         """
-        members = members_of(self._map, shard)
+        members = self._map.shard_members(shard)
         if self._config.consensus == "etcd":
             return await startup.start(self._etcd(group, members), machine)
         settings = EmbeddedSettings(
@@ -173,7 +172,7 @@ class Groups:
         self._shard: ReplicaGroup[ShardMachine] | None = None
         self._control: ReplicaGroup[ControlMachine] | None = None
         self._feed: ControlFeed | None = None
-        self._controllers = [one.name for one in members_of(map_store.map, CONTROL_SHARD)]
+        self._controllers = [one.name for one in map_store.map.shard_members(CONTROL_SHARD)]
         self.view = ControlView(self._updates, driver, map_store, served_slots.update_move)
 
     @property

@@ -212,9 +212,9 @@ class Housekeeper:
             return
         term = await self._catch_up(control)
         if self._progress.bootstrapped_term != term:
-            await self._bootstrap()
+            await self._bootstrap(control)
             self._progress.bootstrapped_term = term
-        await self._mark_nodes()
+        await self._mark_nodes(control)
         members = control.machine.registry.members()
         await self._raise_level(control, self._membership.common_level(members))
 
@@ -222,10 +222,8 @@ class Housekeeper:
         if level > control.machine.protocol_level:
             await control.submit(Kind.RAISE_LEVEL, raise_level(level), _CALL_S)
 
-    async def _bootstrap(self) -> None:
+    async def _bootstrap(self, control: Group[ControlMachine]) -> None:
         """Initialize the control group from the cluster file, where it has no state yet."""
-        control = self._groups.control
-        assert control is not None  # noqa: S101  # the caller is its leader
         cluster_map = self._map_store.map
         if control.machine.slots is None:
             # Set before the first map and never later, when it would look like a rebuild.
@@ -245,11 +243,8 @@ class Housekeeper:
             if control.machine.namespaces.table.get(_key(spec)) is None:
                 await control.submit(Kind.CREATE_NAMESPACE, _created(spec), _CALL_S)
 
-    async def _mark_nodes(self) -> None:
+    async def _mark_nodes(self, control: Group[ControlMachine]) -> None:
         """Record observed node health, one transition at a time: SUSPECT precedes DOWN."""
-        control = self._groups.control
-        if control is None:
-            return
         for entry in control.machine.registry.nodes.records():
             name = entry.member.name
             if name == self._own.member.name or not self._membership.is_peer(name):

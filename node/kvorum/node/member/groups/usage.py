@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Sequence
 from typing import Final, NoReturn
 
-from kvorum.consensus.machines.command import Kind, Outcome, Result
+from kvorum.consensus.machines.command import Kind, Outcome
 from kvorum.consensus.machines.control.billing import ActivityReport, Totals, encode_body
 from kvorum.consensus.machines.control.models import Activity, ModelEntry
 from kvorum.core.errors import InternalError
@@ -24,7 +24,7 @@ _DAY_MS: Final = 86_400_000
 
 
 class UsageRecorder:
-    """Submits this node's billing commands."""
+    """Submits the usage reports that this node receives."""
 
     def __init__(self, groups: Groups, clock: Clock, buffer_reasons: BufferReasons) -> None:
         self._buffer_reasons = buffer_reasons
@@ -54,13 +54,10 @@ class UsageRecorder:
             activity = _activity(request.engine, machine.models.find(tenant, name), now_ms)
             reports.append(ActivityReport(*usage, activity))
             await asyncio.sleep(0)  # a full report takes milliseconds
-        result = await self.submit(Kind.RECORD_USAGE, encode_body(reports), _PROPOSAL_S)
+        control = require_control(self._groups.control)
+        result = await control.submit(Kind.RECORD_USAGE, encode_body(reports), _PROPOSAL_S)
         if result.outcome is not Outcome.OK:
             raise InternalError(f"the control group rejected usage: {result.outcome.name}")
-
-    async def submit(self, kind: Kind, body: bytes, deadline_s: float) -> Result:
-        """Submit a billing command; see `Group.submit`."""
-        return await require_control(self._groups.control).submit(kind, body, deadline_s)
 
 
 def _activity(report: usage_pb2.EngineReport, known: ModelEntry, now_ms: int) -> Activity:

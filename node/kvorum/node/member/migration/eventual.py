@@ -8,6 +8,7 @@ from typing import Final
 
 from kvorum.core.errors import UnavailableError
 from kvorum.node.control.cluster.channels import request_context
+from kvorum.node.control.cluster.group import require_control
 from kvorum.node.member.cluster.membership import MemberState
 from kvorum.node.member.migration.context import MigrationContext
 from kvorum.node.member.timers import scaled_s
@@ -109,9 +110,7 @@ class EventualMigrator:
 
     async def _wait_applied(self, members: Sequence[Member]) -> None:
         """Wait until `members` have applied the control group's current revision."""
-        control = self._groups.control
-        if control is None:
-            raise UnavailableError("this node is not a member of the control group", field="group")
+        control = require_control(self._groups.control)
         wait_applied, revision = self._groups.client.wait_applied, control.machine.revision
         await asyncio.gather(*(wait_applied(one.name, revision, SYNC_TIMEOUT_S) for one in members))
 

@@ -22,7 +22,7 @@ from kvorum.consensus.machines.shard.slot_ownership import Transition, Transitio
 from kvorum.core.errors import KvorumError, OutcomeUnknownError, UnavailableError
 from kvorum.core.pacing.rate_limiter import RateLimiter
 from kvorum.node.control.cluster.channels import request_context
-from kvorum.node.control.cluster.group import members_of, shard_group
+from kvorum.node.control.cluster.group import require_control, shard_group
 from kvorum.node.member.groups.groups import Groups
 from kvorum.node.member.groups.housekeeping import ZONES_MIN
 from kvorum.node.member.migration.context import MigrationContext, rate_limit_of
@@ -147,7 +147,7 @@ class RemoteShards:
         entry = self._groups.view.leaders.get(shard)
         leader = "" if entry is None else entry.node
         return sorted(
-            members_of(self._served_slots.map, shard), key=lambda member: member.name != leader
+            self._served_slots.map.shard_members(shard), key=lambda member: member.name != leader
         )
 
 
@@ -201,10 +201,7 @@ class StrongMigrator:
     @property
     def _control(self) -> ControlMachine:
         """The local replica of the control group's state."""
-        control = self._groups.control
-        if control is None:
-            raise UnavailableError("this node is not a member of the control group", field="group")
-        return control.machine
+        return require_control(self._groups.control).machine
 
     # Copying
 

@@ -26,6 +26,7 @@ from kvorum.core.keys import chain_of, root_key, tenant_salt
 from kvorum.core.parsing.values import parse_date
 from kvorum.core.pricing import format_amount
 from kvorum.core.validation import check_name, check_range
+from kvorum.node.control.cluster.group import require_control
 from kvorum.node.control.rpc.interceptor import Context, remaining_s
 from kvorum.node.control.rpc.proto_conversion import check_report, extras_of
 from kvorum.node.member.context import ServiceContext
@@ -181,7 +182,8 @@ class UsageService(usage_pb2_grpc.UsageServiceServicer):
 
     async def _set(self, setting: Prices | HotPrefix, limit: str) -> bool:
         """Commit a setting and return whether it existed."""
-        result = await self._recorder.submit(Kind.SET_BILLING, encode_body(setting), remaining_s())
+        control = require_control(self._node.groups.control)
+        result = await control.submit(Kind.SET_BILLING, encode_body(setting), remaining_s())
         if result.outcome is Outcome.CAPACITY:
             raise TooLargeError("too many billing entries", limit=limit)
         if result.outcome is not Outcome.OK:

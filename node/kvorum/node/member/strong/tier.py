@@ -21,7 +21,6 @@ from kvorum.core.write_id import parse_write_id
 from kvorum.node.config import NodeConfig
 from kvorum.node.control.blocks.frame_packer import Send
 from kvorum.node.control.cluster.channels import PeerChannels
-from kvorum.node.control.cluster.group import members_of
 from kvorum.node.control.memory_budget import limits_of
 from kvorum.node.engine.events.base import NamespaceId
 from kvorum.node.ipc.forwarded_put import ForwardedPut
@@ -338,7 +337,7 @@ class StrongHost:
         _LOG.info(
             "payload store opened: count=%d bytes=%d", len(self._store), self._store.used_bytes
         )
-        members = members_of(self._groups.map_store.map, self._member.shard)
+        members = self._groups.map_store.map.shard_members(self._member.shard)
         digest = self._cluster.digest()
         peers = [
             PeerClient(member, bit, self._channels, digest)

@@ -194,7 +194,7 @@ async def test_new_leader_does_not_create_a_namespace_whose_tombstone_may_be_pur
         Lifecycle(NodeIdentity(MEMBER, 1, b""), Clock()),
         Membership(map_store.map, MEMBER.name, Clock(), 3_000),
     )
-    await housekeeper._bootstrap()
+    await housekeeper._bootstrap(groups.control)
     assert (Kind.CREATE_NAMESPACE in kinds) != is_purged
 
 
