@@ -23,6 +23,7 @@ from kvorum.core.errors import (
     UnavailableError,
 )
 from kvorum.node.member.strong.garbage_collection import PayloadCollector
+from kvorum.node.member.strong.manifest_ops import look_up
 from kvorum.node.member.strong.put import STAGE_MS, Stored
 from kvorum.node.member.strong.store.segments import PayloadDiskError
 from kvorum.v1 import cache_pb2, common_pb2
@@ -128,7 +129,7 @@ def test_minority_refuses_linearizable_calls_and_reports_replica_staleness(tmp_p
             assert isinstance(refused, UnavailableError)
             age = await zones[1].tier.prepare_read(common_pb2.READ_CONSISTENCY_REPLICA, 1.0)
             assert age is not None
-            states = zones[1].tier.look_up(NAMESPACE, [KEY], [0], 128)
+            states = look_up(zones[1].context, NAMESPACE, [KEY], [0], 0, 128)
             assert states[0].version
 
     run(scenario())

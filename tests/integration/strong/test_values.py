@@ -12,7 +12,7 @@ from kvorum.consensus.machines.command import Kind, Outcome
 from kvorum.consensus.machines.shard.commands import NamedPut
 from kvorum.core.errors import KvorumError, TooLargeError
 from kvorum.node.member.strong.garbage_collection import PayloadCollector
-from kvorum.node.member.strong.named_values import load_value, stage_value
+from kvorum.node.member.strong.named_values import stage_value
 from kvorum.node.member.strong.put import STAGE_MS
 from tests.integration.strong.zones import Zones
 from tests.integration.support.settling import eventually_async
@@ -34,7 +34,7 @@ def test_a_large_value_is_staged_read_everywhere_and_collected(tmp_path: Path) -
             for zone in zones.zones:
                 value = zone.context.group.machine.value(7, "a")
                 assert value is not None
-                assert await load_value(zone.tier.reader, value, 20.0) == VALUE
+                assert await zone.tier.named_values.load(value, 20.0) == VALUE
             for task in tasks:
                 task.cancel()
             zones.log.pass_time(STAGE_MS + 1)

@@ -28,6 +28,7 @@ from kvorum.core.limits import SLOTS
 from kvorum.node.control.cluster.channels import PeerChannels
 from kvorum.node.control.cluster.group import Group
 from kvorum.node.member.strong.context import StrongContext
+from kvorum.node.member.strong.get import StrongGet
 from kvorum.node.member.strong.peer_client import PeerClient
 from kvorum.node.member.strong.peer_service import StrongService
 from kvorum.node.member.strong.put import Stored
@@ -193,7 +194,7 @@ class Zones:
                 cast("Group[ShardMachine]", FakeGroup(self.log, at)), zone.store, members, at,
                 peers, lambda _: self.entry, lambda: [self.entry],
             )  # fmt: skip
-            zone.tier = StrongTier(zone.context, self._shard)
+            zone.tier = StrongTier(zone.context)
         minimum = min(self._count, 2)
         owned = Ownership(1, minimum, self._count, slot_bits(set(self._slots)))
         self.log.run(Kind.OWN, owned.encode())
@@ -298,6 +299,7 @@ async def get(
         frame_begin=layers[0],
         frame_end=layers[1],
     )
-    await zone.tier.get(NAMESPACE, send, end, staleness).run([wanted], [True])
+    get = StrongGet(zone.context, zone.tier.reader, NAMESPACE, send, end, staleness_ms=staleness)
+    await get.run([wanted], [True])
     assert len(headers) == 1
     return bytes(data), headers[0]

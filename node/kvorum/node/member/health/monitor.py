@@ -257,7 +257,7 @@ class HealthMonitor:
         for group in self._node.groups.all():
             await _pass_barrier(group)
             self._caught_up.add(group.name)
-        await self._node.strong.tier.catch_up()
+        await self._node.strong.tier.repair.catch_up()
         self._has_payloads = True
 
     async def _rejoin(self) -> None:

@@ -27,6 +27,7 @@ from kvorum.node.control.rpc.proto_conversion import miss_value
 from kvorum.node.engine.events.base import Miss, NamespaceId, NamespaceRecord
 from kvorum.node.ipc.forwarded_put import ForwardedPut, ForwardedPutResult
 from kvorum.node.member.strong import manifest_ops
+from kvorum.node.member.strong.get import StrongGet
 from kvorum.node.member.strong.manifest_ops import fingerprint_digest
 from kvorum.node.member.strong.owned_blocks import blocks_with
 from kvorum.node.member.strong.tier import StrongHost
@@ -106,7 +107,7 @@ class StrongBlocks:
         slots = [slot_of(key) for key, shard in heads if shard == own]
         staleness_ms = await tier.prepare_read(request.consistency, self.left_s(context), slots)
         if request.namespace.fingerprint_digest == fingerprint_digest(entry.fingerprint):
-            states = tier.look_up(entry, keys, shards, tokens)
+            states = manifest_ops.look_up(tier.context, entry, keys, shards, own, tokens)
         else:
             miss = miss_value(Miss.FINGERPRINT)
             states = [cache_pb2.BlockState(miss=miss, shard=shard) for shard in shards]
@@ -136,7 +137,7 @@ class StrongBlocks:
         slots = {item.block.slot for item, ours in zip(request.items, owned, strict=True) if ours}
         staleness_ms = await tier.prepare_read(request.consistency, left_s, slots)
         is_other = request.namespace.fingerprint_digest != fingerprint_digest(entry.fingerprint)
-        get = tier.get(entry, send, end, staleness_ms)
+        get = StrongGet(tier.context, tier.reader, entry, send, end, staleness_ms=staleness_ms)
         if is_other:
             await get.miss(len(request.items), Miss.FINGERPRINT)
         else:
@@ -208,7 +209,7 @@ class StrongBlocks:
         if digest != fingerprint_digest(entry.fingerprint):
             miss = miss_value(Miss.FINGERPRINT)
             return [cache_pb2.BlockStat(miss=miss) for _ in refs], staleness_ms
-        return tier.describe(entry, refs), staleness_ms
+        return manifest_ops.describe(tier.context, entry, refs), staleness_ms
 
 
 async def _checked(

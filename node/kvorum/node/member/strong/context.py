@@ -38,6 +38,7 @@ class StrongContext:
         tenant_quotas: returns the bytes allowed per node, by tenant.
         refused: payloads whose write was refused, until `PayloadCollector` removes them.
         has_refused: wakes that collector.
+        needs_scan: starts a scan of `PayloadRepair`, as when a local payload was lost.
     """
 
     group: Group[ShardMachine]
@@ -51,12 +52,21 @@ class StrongContext:
     tenant_quotas: Callable[[], Mapping[str, int]] = dict
     refused: deque[PayloadId] = field(default_factory=lambda: deque(maxlen=_REFUSED_MAX))
     has_refused: asyncio.Event = field(default_factory=asyncio.Event)
+    needs_scan: asyncio.Event = field(default_factory=asyncio.Event)
 
     def discard_soon(self, ids: Iterable[PayloadId]) -> None:
         """Have payloads that no later commit can reference removed in all zones."""
         self.refused.extend(ids)
         if self.refused:
             self.has_refused.set()
+
+    async def remove_corrupt(self, payload_id: PayloadId) -> bool:
+        """Remove a corrupt payload and have it fetched again; False if it was already gone."""
+        if self.store.find(payload_id) is None:
+            return False
+        await self.store.remove_corrupt(payload_id)
+        self.needs_scan.set()
+        return True
 
     @property
     def own_bit(self) -> int:

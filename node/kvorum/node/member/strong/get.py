@@ -9,7 +9,7 @@ on the eventual tier.
 from __future__ import annotations
 
 import time
-from collections.abc import AsyncGenerator, Callable, Sequence
+from collections.abc import AsyncGenerator, Sequence
 from contextlib import aclosing
 from functools import partial
 from typing import Final
@@ -32,17 +32,16 @@ WHOLE_BYTES_MAX: Final = 4 << 20
 
 
 class PayloadReader:
-    """Reads verified payloads. `on_lost` is called when a local copy is found corrupt.
+    """Reads verified payloads. A corrupt local copy is removed.
 
     Attributes:
         remote_bytes: bytes read from other zones.
     """
 
-    def __init__(self, context: StrongContext, on_lost: Callable[[PayloadId], None]) -> None:
+    def __init__(self, context: StrongContext) -> None:
         self.remote_bytes = 0
         self._context = context
         self._store = context.store
-        self._on_lost = on_lost
         self._cached_digests: tuple[bytes, Sequence[bytes]] = (
             b"",
             (),
@@ -105,9 +104,7 @@ class PayloadReader:
             async for piece in self._store.read_chunks(payload_id):
                 yield piece
         except ChecksumError:
-            if self._store.find(payload_id) is not None:
-                await self._store.remove_corrupt(payload_id)
-                self._on_lost(payload_id)
+            await self._context.remove_corrupt(payload_id)
             raise
 
     async def _from_peer(

@@ -118,26 +118,6 @@ async def stage_value(
     return StagedValue(reference, until_ms)
 
 
-async def load_value(reader: PayloadReader, value: NamedValue, deadline_s: float) -> bytes:
-    """Return the verified bytes of a value that is stored as a payload.
-
-    Raises:
-        InternalError: the value is inline.
-        ChecksumError: the payload is corrupt.
-        KvorumError: no zone could provide it.
-    """
-    reference = value.reference
-    if reference is None:
-        raise InternalError("expected a payload reference, got an inline value")
-    manifest = as_manifest(value, reference)
-    end, data = time.monotonic() + deadline_s, bytearray()
-    async with aclosing(reader.read(manifest, 0, end)) as pieces:
-        async for piece in pieces:
-            if not isinstance(piece, Payload):
-                data += piece
-    return bytes(data)
-
-
 def as_manifest(value: NamedValue, reference: Reference) -> Manifest:
     """Return a manifest through which `PayloadReader` can read a value's payload."""
     return Manifest(
@@ -322,7 +302,14 @@ class NamedValueStore:
         Raises:
             KvorumError: no zone provided an intact copy in time.
         """
-        return await load_value(self._reader, value, left_s) if value.is_reference else value.data
+        if (reference := value.reference) is None:
+            return value.data
+        end, data = time.monotonic() + left_s, bytearray()
+        async with aclosing(self._reader.read(as_manifest(value, reference), 0, end)) as pieces:
+            async for piece in pieces:
+                if not isinstance(piece, Payload):
+                    data += piece
+        return bytes(data)
 
     def page(
         self, entry: NamespaceEntry, prefix: str, after: str, count: int

@@ -34,7 +34,7 @@ from kvorum.node.member.strong.get import PayloadReader
 from kvorum.node.member.strong.named_values import as_manifest, named_payload
 from kvorum.node.member.strong.payload import Payload, PayloadId
 from kvorum.node.member.strong.peer_client import PeerClient
-from kvorum.node.member.strong.store.payload_store import CHUNK_BYTES, IncomingPayload, PayloadStore
+from kvorum.node.member.strong.store.payload_store import CHUNK_BYTES
 from kvorum.node.runtime.process import wait_for_event
 from kvorum.system import periodic
 
@@ -162,13 +162,8 @@ class PayloadRepair:
         self._confirmer = confirmer
         self._revision = self._machine.revision
         self._queue = RepairQueue()
-        self._scan_requested = asyncio.Event()
         self._wake = asyncio.Event()
         self._rounds = 0
-
-    def request_scan(self) -> None:
-        """Start a scan now, because a local payload was lost."""
-        self._scan_requested.set()
 
     async def catch_up(self) -> None:
         """Return once every payload that is missing now was fetched, or could not be."""
@@ -210,9 +205,9 @@ class PayloadRepair:
 
     async def _scan_loop(self) -> NoReturn:
         while True:
-            self._scan_requested.clear()
+            self._context.needs_scan.clear()
             await self._scan()
-            await wait_for_event(self._scan_requested, ROUND_S)
+            await wait_for_event(self._context.needs_scan, ROUND_S)
 
     async def _scan(self) -> int:
         """Queue every entry that needs repair, and return their number."""
@@ -241,7 +236,7 @@ class PayloadRepair:
             changes = self._machine.feed.since(self._revision, _CHANGES)
             if changes is None:
                 self._revision = self._machine.revision
-                self._scan_requested.set()
+                self._context.needs_scan.set()
                 return
             if not changes:
                 return
@@ -344,7 +339,8 @@ class PayloadRepair:
                 elif incoming is not None:
                     await store.write(incoming, piece)
             if incoming is not None and payload is not None:
-                await self._finish(incoming, payload)
+                await store.finish(incoming, payload.digest)
+                self.fetched += 1
         finally:
             if incoming is not None:
                 store.abort(incoming)
@@ -362,10 +358,6 @@ class PayloadRepair:
             self._reader.remote_bytes += 0 if error else payload.size_bytes
             return error is None
         return False
-
-    async def _finish(self, incoming: IncomingPayload, payload: Payload) -> None:
-        await self._context.store.finish(incoming, payload.digest)
-        self.fetched += 1
 
 
 def _with_local_deadline(payload: Payload, now_ms: int) -> Payload:
@@ -468,13 +460,11 @@ async def _lacks(peer: PeerClient, payload_id: PayloadId) -> bool:
 
 
 class Scrubber:
-    """Periodically verifies all local payloads, and calls `on_lost` for each corrupt one."""
+    """Periodically verifies all local payloads, and removes the corrupt ones."""
 
-    def __init__(
-        self, store: PayloadStore, lost: Callable[[PayloadId], None], bytes_per_s: int
-    ) -> None:
-        self._store = store
-        self._on_lost = lost
+    def __init__(self, context: StrongContext, bytes_per_s: int) -> None:
+        self._context = context
+        self._store = context.store
         self._limiter = RateLimiter(bytes_per_s)
 
     async def run(self) -> NoReturn:
@@ -499,8 +489,6 @@ class Scrubber:
                 async for piece in self._store.read_chunks(payload_id):
                     await asyncio.sleep(self._limiter.reserve(len(piece), time.monotonic()))
             except ChecksumError:
-                if self._store.find(payload_id) is not None:
-                    await self._store.remove_corrupt(payload_id)
-                    self._on_lost(payload_id)
+                if await self._context.remove_corrupt(payload_id):
                     corrupt += 1
         return corrupt

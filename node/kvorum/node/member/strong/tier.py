@@ -19,7 +19,6 @@ from kvorum.consensus.machines.control.namespaces import NamespaceEntry
 from kvorum.core.errors import KvorumError, UnavailableError
 from kvorum.core.write_id import parse_write_id
 from kvorum.node.config import NodeConfig
-from kvorum.node.control.blocks.frame_packer import Send
 from kvorum.node.control.cluster.channels import PeerChannels
 from kvorum.node.control.memory_budget import limits_of
 from kvorum.node.engine.events.base import NamespaceId
@@ -29,9 +28,8 @@ from kvorum.node.member.strong import manifest_ops
 from kvorum.node.member.strong.context import StrongContext
 from kvorum.node.member.strong.erasure import Eraser
 from kvorum.node.member.strong.garbage_collection import ExpirySweeper, PayloadCollector
-from kvorum.node.member.strong.get import PayloadReader, StrongGet
+from kvorum.node.member.strong.get import PayloadReader
 from kvorum.node.member.strong.named_values import NamedValueStore
-from kvorum.node.member.strong.payload import PayloadId
 from kvorum.node.member.strong.peer_client import PeerClient
 from kvorum.node.member.strong.put import PartGroups, Stored, StrongPut
 from kvorum.node.member.strong.quotas import StrongQuotas, state_bytes
@@ -76,27 +74,25 @@ class StrongTier:
     def __init__(
         self,
         context: StrongContext,
-        shard: int,
         scrub_bytes_per_s: int = 0,
         state_bytes_max: float = math.inf,
     ) -> None:
         self.context = context
-        self.reader = PayloadReader(context, self._on_lost)
+        self.reader = PayloadReader(context)
         self.quotas = StrongQuotas(
             context.group, context.namespaces, context.tenant_quotas, state_bytes_max
         )
         self.named_values = NamedValueStore(context, self.reader, self.quotas)
         self.current_s: float | None = None
-        self._shard = shard
         self._groups = PartGroups(time.monotonic)
         self._confirmer = ZoneConfirmer(context)
-        self._repair = PayloadRepair(context, self.reader, self._confirmer)
-        self.migration_fetcher = MigrationFetcher(context, self._repair)
+        self.repair = PayloadRepair(context, self.reader, self._confirmer)
+        self.migration_fetcher = MigrationFetcher(context, self.repair)
         self.collector = PayloadCollector(context)
         self._expiry = ExpirySweeper(context)
         self._scrubber = None
         if scrub_bytes_per_s:
-            self._scrubber = Scrubber(context.store, self._on_lost, scrub_bytes_per_s)
+            self._scrubber = Scrubber(context, scrub_bytes_per_s)
         self._background_puts: set[asyncio.Task[None]] = set()
         self._applied_at = time.monotonic()
         context.group.subscribe(self._on_event)
@@ -112,17 +108,10 @@ class StrongTier:
                 tasks.create_task(self._expiry.run(), name="strong expiry")
                 if self._scrubber is not None:
                     tasks.create_task(self._scrubber.run(), name="strong scrubber")
-                await self._repair.run()
+                await self.repair.run()
         finally:
             for task in self._background_puts:
                 task.cancel()
-
-    async def catch_up(self) -> None:
-        """Fetch the payloads that this node lacks; see `PayloadRepair.catch_up`."""
-        await self._repair.catch_up()
-
-    def _on_lost(self, _payload_id: PayloadId) -> None:
-        self._repair.request_scan()
 
     def _on_event(self, event: Event) -> None:
         if isinstance(event, AppliedThrough):
@@ -148,7 +137,7 @@ class StrongTier:
             "strong_payload_bytes_max": store.capacity_bytes,
             "strong_payloads_corrupt": store.corrupt,
             "strong_payloads_collected": self.collector.collected,
-            "strong_payloads_fetched": self._repair.fetched,
+            "strong_payloads_fetched": self.repair.fetched,
             "strong_blocks_expired": self._expiry.expired,
             "strong_disk_failed": int(store.failure is not None),
             "strong_full": int(store.is_full or self.quotas.is_full),
@@ -176,24 +165,6 @@ class StrongTier:
         end = time.monotonic() + left_s * BARRIER_SHARE
         await manifest_ops.read_barrier(self.context, slots, end)
         return None
-
-    def look_up(
-        self, entry: NamespaceEntry, keys: Sequence[bytes], shards: Sequence[int], block_tokens: int
-    ) -> list[cache_pb2.BlockState]:
-        """Return the state of a prompt's blocks. Call it right after `prepare_read`."""
-        return manifest_ops.look_up(self.context, entry, keys, shards, self._shard, block_tokens)
-
-    def describe(
-        self, entry: NamespaceEntry, refs: Sequence[common_pb2.BlockRef]
-    ) -> list[cache_pb2.BlockStat]:
-        """Return the `Stat` results for `refs`. Call it right after `prepare_read`."""
-        return manifest_ops.describe(self.context, entry, refs)
-
-    def get(
-        self, entry: NamespaceEntry, send: Send, end: float, staleness_ms: int | None
-    ) -> StrongGet:
-        """Create a `Get` call. Run it right after `prepare_read`."""
-        return StrongGet(self.context, self.reader, entry, send, end, staleness_ms=staleness_ms)
 
     # Writes
 
@@ -358,7 +329,6 @@ class StrongHost:
         )
         self._tier = StrongTier(
             context,
-            self._member.shard,
             self._config.scrub_max,
             limits_of(self._config).strong_state_bytes,
         )
