@@ -6,7 +6,7 @@ import asyncio
 import enum
 import time
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from kvorum.client import (
     AsyncAdmin,
@@ -22,17 +22,13 @@ from kvorum.core.errors import (
     InvalidArgumentError,
     UnavailableError,
 )
-from kvorum.core.status.conditions import active_conditions
-from kvorum.core.status.disk_status import drive_faults
+from kvorum.core.status.members import MemberReport, group_leader, member_faults
 from kvorum.core.status.tenants import (
     ARENA_WAITING,
     ARENA_WAITING_TEXT,
     CLOSE_DEFAULT_HINT,
     DEFAULT_EXPOSED,
 )
-
-if TYPE_CHECKING:
-    pass
 
 _POLL_S: Final = 0.25
 _EXPOSED: Final = (
@@ -127,23 +123,9 @@ def problems(nodes: Iterable[NodeStatus], idle: Collection[int]) -> Iterator[tup
         yield from _group_problems(group)
     if any(node.counters.get(DEFAULT_EXPOSED) for node in needed):
         yield Health.DEGRADED, _EXPOSED
-    yield from _node_problems(needed)
-
-
-def _node_problems(needed: Sequence[NodeStatus]) -> Iterator[tuple[Health, str]]:
-    incomplete = {node.info.shard for node in needed if state_of(node) != "up"}
-    for node in needed:
-        name = node.info.name
-        if state_of(node) != "up":
-            yield Health.DEGRADED, f"node {name} is {state_of(node)}"
-        elif node.counters.get("strong_disk_failed"):
-            yield Health.DEGRADED, f"the payload disk of {name} failed"
-        elif conditions := drive_faults(node.counters) + active_conditions(node.counters):
-            yield from ((Health.DEGRADED, f"node {name}: {text}") for text in conditions)
-        elif not node.counters.get("ready"):
-            yield Health.DEGRADED, f"node {name} is not ready; `kvorum health` shows why"
-        elif node.counters.get("replication_stopped_peers") and node.info.shard not in incomplete:
-            yield Health.DEGRADED, f"replication from {name} has stopped; check its log and clock"
+    reports = [MemberReport(x.info.name, x.info.shard, state_of(x), x.counters) for x in needed]
+    for fault in member_faults(reports).values():
+        yield from ((Health.DEGRADED, problem) for problem in fault.problems)
 
 
 def _group_problems(group: dict[str, Any]) -> Iterator[tuple[Health, str]]:
@@ -173,11 +155,10 @@ def consensus_groups(nodes: Iterable[NodeStatus]) -> list[dict[str, Any]]:
 
 
 def _group(name: str, replicas: Sequence[tuple[str, GroupReplica]]) -> dict[str, Any]:
-    latest = max((replica for _, replica in replicas), key=lambda one: (one.term, bool(one.leader)))
     return {
         "group": name,
-        "leader": latest.leader or None,
-        "term": latest.term,
+        "leader": group_leader((replica.term, replica.leader) for _, replica in replicas),
+        "term": max(replica.term for _, replica in replicas),
         "commit_index": max(replica.commit_index for _, replica in replicas),
         "replicas": [
             {

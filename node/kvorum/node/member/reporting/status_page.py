@@ -13,9 +13,9 @@ from importlib import resources
 from typing import Any, Final, TypeAlias
 
 from kvorum.core.errors import KvorumError
-from kvorum.core.status.conditions import active_conditions
-from kvorum.core.status.disk_status import disk_status, drive_faults
+from kvorum.core.status.disk_status import disk_status
 from kvorum.core.status.host_status import USAGE, with_host_usage
+from kvorum.core.status.members import Fault, MemberReport, group_leader, member_faults
 from kvorum.core.status.node_latency import NodeLatency, node_latencies
 from kvorum.core.status.supply import supply_status
 from kvorum.node.control.cluster.channels import PeerChannels, request_context
@@ -99,7 +99,7 @@ class StatusPage:
                 value["unserved"] = list(serving_problems(value["models"], value["hosts"]))
                 counters = [one.counters for one in of_members.values()]
                 value["supplied"] = supply_status([*counters, value["host_total"]])
-                value["edges"] = [_node(one, of_edges.get(one.name), None) for one in edges]
+                value["edges"] = _nodes(edges, of_edges, {})
                 value["offloaded"] = decode_share(self._policy(SHARE_POLICY))
                 value["autoscaler"] = _autoscaler(self._policy(STATE_POLICY))
                 response = Response.json({**value, "served_by": self._name})
@@ -138,24 +138,15 @@ def summary(
 ) -> dict[str, Any]:
     """Return what the page displays. A member without a status is down."""
     latencies, slots = node_latencies(statuses), cluster_map.slots.counts()
-    leaders = _leaders(statuses)
     # The replica of the control group that has applied the most knows migrations and audits best.
     informed = max(statuses.values(), key=_control_index, default=_Status())
-    members = cluster_map.members
-    nodes = [_node(one, statuses.get(one.name), latencies.get(one.name)) for one in members]
-    # A member that is away explains why replication to it has stopped.
-    incomplete = {node["shard"] for node in nodes if node["state"] in ("down", "draining")}
-    for node in nodes:
-        is_up = node["state"] in ("up", "slow") and node["shard"] not in incomplete
-        if is_up and statuses[node["name"]].counters.get("replication_stopped_peers"):
-            node["state"] = "not replicating"
     return {
         "cluster": cluster_map.cluster,
         "epoch": cluster_map.epoch,
         "zones": sorted({member.zone for member in cluster_map.members}),
         "shards": [{"shard": shard, "slots": slots.get(shard, 0)} for shard in cluster_map.shards],
-        "leaders": leaders,
-        "nodes": nodes,
+        "leaders": _leaders(statuses.values()),
+        "nodes": _nodes(cluster_map.members, statuses, latencies),
         "namespaces": _namespaces(statuses.values()),
         "models": public_models([describe_model(model) for model in informed.models]),
         "audits": [describe_audit(audit) for audit in informed.audits],
@@ -186,31 +177,41 @@ def _control_index(status: _Status) -> int:
     return max((one.applied_index for one in status.groups if one.name == "control"), default=-1)
 
 
-def _leaders(statuses: Mapping[str, _Status]) -> dict[str, str | None]:
-    """Return each group's leader in its highest term; None if it has none that responds."""
-    replicas = [group for status in statuses.values() for group in status.groups]
-    replicas.sort(key=lambda group: (group.term, bool(group.leader)))
-    return {group.name: group.leader if group.leader in statuses else None for group in replicas}
+def _leaders(statuses: Iterable[_Status]) -> dict[str, str | None]:
+    replicas = defaultdict(list)
+    for status in statuses:
+        for replica in status.groups:
+            replicas[replica.name].append((replica.term, replica.leader))
+    return {group: group_leader(found) for group, found in replicas.items()}
 
 
-def _node(member: Member, status: _Status | None, latency: NodeLatency | None) -> dict[str, Any]:
+def _nodes(
+    members: Sequence[Member], statuses: Mapping[str, _Status], latencies: Mapping[str, NodeLatency]
+) -> list[dict[str, Any]]:
+    faults = member_faults([_report(one, statuses.get(one.name)) for one in members])
+    return [
+        _node(one, statuses.get(one.name), latencies.get(one.name), faults.get(one.name))
+        for one in members
+    ]
+
+
+def _report(member: Member, status: _Status | None) -> MemberReport:
+    if status is None:
+        return MemberReport(member.name, member.shard, "down", {})
+    state = "draining" if status.state == cluster_pb2.MEMBER_STATE_DRAINING else "up"
+    return MemberReport(member.name, member.shard, state, status.counters)
+
+
+def _node(
+    member: Member, status: _Status | None, latency: NodeLatency | None, fault: Fault | None
+) -> dict[str, Any]:
     identity = {"name": member.name, "zone": member.zone, "shard": member.shard}
     if status is None:
         return {**identity, "state": "down", "address": member.address}
     state = "slow" if latency is not None and latency.is_slow else "up"
-    if status.state == cluster_pb2.MEMBER_STATE_DRAINING:
-        state = "draining"
-    elif not status.counters.get("ready"):
-        state = "not ready"
-    elif status.counters.get("cold_failed_drives"):
-        state = "drive failed"
-    elif drive_faults(status.counters):
-        state = "drive suspended"
-    elif active_conditions(status.counters):
-        state = "at a limit"
     return {
         **identity,
-        "state": state,
+        "state": state if fault is None else fault.state,
         "address": member.address,
         "version": status.version,
         "uptime_s": status.uptime_s,

@@ -75,6 +75,7 @@ def topology(nodes: list[NodeStatus]) -> Topology:
         ([node("a", 0), node("b", 0, groups=(replica(is_voter=False),))], Health.DEGRADED),
         ([node("a", 0), node("b", 0, counters={"ready": 0})], Health.DEGRADED),
         ([node("a", 0, counters={"strong_disk_failed": 1})], Health.DEGRADED),
+        ([node("a", 0, counters={"ready": 1, "cold_failed_drives": 1})], Health.DEGRADED),
         ([node("a", 0, groups=(replica(leader=""),))], Health.DOWN),
         ([], Health.DOWN),
     ],

@@ -24,6 +24,9 @@ def states(*counters):
     ("counters", "state"),
     [
         ({"replication_stopped_peers": 1}, "not replicating"),
+        ({"ready": 0}, "not ready"),
+        ({"ready": 0, "disk_low": 1}, "at a limit"),
+        ({"ready": 0, "strong_disk_failed": 1}, "drive failed"),
         ({"cold_drives": 2, "cold_failed_drives": 1}, "drive failed"),
         ({"cold_drives": 1, "cold_drive:slow:/a:b": 1}, "drive suspended"),
         ({"cold_drives": 1, "cold_drive:low_space:/a": 1}, "up"),
