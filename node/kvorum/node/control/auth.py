@@ -168,8 +168,7 @@ class Authenticator:
         if found is None and token is not None and "@" in token:
             tenant, _, admin_token = token.partition("@")
             if self._find(digest := token_digest(admin_token)) == _ROLES[ADMIN]:
-                if tenant not in self.tenants:
-                    raise InvalidArgumentError(f"unknown tenant {shown(tenant)}", field="tenant")
+                self.check_tenant(tenant)
                 found = Caller(tenant)
         if found is None and token is None and self._is_exposed():
             raise UnauthenticatedError(
@@ -210,6 +209,12 @@ class Authenticator:
         if caller.tenant is None:
             raise wrong_token("a tenant token")
         return caller.tenant
+
+    def check_tenant(self, name: str, field: str = "tenant") -> None:
+        """Check that a tenant exists. Only for operators, because the error lists all tenants."""
+        if name not in self.tenants:
+            limit = f"one of {', '.join(self.tenants)}"
+            raise InvalidArgumentError(f"unknown tenant {shown(name)}", field=field, limit=limit)
 
     def require_peer(self, metadata: Metadata) -> None:
         """Check that the caller is a cluster member."""

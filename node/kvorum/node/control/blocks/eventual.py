@@ -27,7 +27,7 @@ from kvorum.node.control.blocks.put_stream import PutStream, messages
 from kvorum.node.control.rpc import proto_conversion
 from kvorum.node.control.rpc.context import ReadContext
 from kvorum.node.control.rpc.interceptor import Context
-from kvorum.node.control.rpc.proto_conversion import block_stat, miss_value, put_result
+from kvorum.node.control.rpc.proto_conversion import block_stat, miss_value, not_opened, put_result
 from kvorum.node.engine.events.base import BlockInfo, Miss, NamespaceId, NamespaceRecord
 from kvorum.node.engine.events.blocks import Lookup, Pin, Stat, Touch
 from kvorum.placement.block_routing import block_shards
@@ -365,11 +365,7 @@ class EventualBlocks(CacheReads, abc.ABC):
 
 def _opening(frame: Frame[cache_pb2.PutRequest] | None) -> cache_pb2.PutOpen:
     if frame is None or not frame.head.HasField("open"):
-        raise InvalidArgumentError(
-            "the first message of a store must set open",
-            field="open",
-            hint="send the open message first",
-        )
+        raise not_opened("a store")
     if frame.payload.nbytes or frame.head.chunks:
         raise InvalidArgumentError(
             "the open message of a store must not carry payload",

@@ -83,6 +83,15 @@ def check_payload(size: int, lengths: Sequence[int]) -> None:
         )
 
 
+def not_opened(call: str) -> InvalidArgumentError:
+    """Return the error for a streaming call whose first message is missing or lacks `open`."""
+    return InvalidArgumentError(
+        f"the first message of {call} must set open",
+        field="open",
+        hint="send the open message first",
+    )
+
+
 def check_namespace(ref: common_pb2.NamespaceRef) -> None:
     """Check a namespace's name and the length of its fingerprint digest."""
     check_name(ref.name, "namespace.name")

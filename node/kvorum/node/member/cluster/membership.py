@@ -12,11 +12,18 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 
 from kvorum.core import error_fields
-from kvorum.core.errors import IncarnationError, KvorumError, ProtocolVersionError
+from kvorum.core.errors import (
+    IncarnationError,
+    InvalidArgumentError,
+    KvorumError,
+    PermissionDeniedError,
+    ProtocolVersionError,
+)
 from kvorum.core.limits import PROTOCOL_LEVEL
 from kvorum.node.member.cluster.hot_slots import HotSlots
 from kvorum.node.runtime.clock import Clock
 from kvorum.placement.topology import ClusterMap, Member
+from kvorum.v1 import common_pb2
 
 
 class MemberState(enum.IntEnum):
@@ -128,18 +135,17 @@ class Membership:
             self._clock.running_ms() - self._down_after_ms - 1
         )
 
-    def record_response(self, name: str, incarnation: int, *, draining: bool) -> bool:
-        """Record a heartbeat response; return whether the member has restarted.
+    def record_response(self, name: str, incarnation: int, *, draining: bool) -> None:
+        """Record a heartbeat response.
 
         Raises:
             IncarnationError: the incarnation is stale.
         """
-        restarted = self.record_request(name, incarnation, draining=draining)
+        self.record_request(name, incarnation, draining=draining)
         self._member(name).last_response_ms = self._clock.running_ms()
-        return restarted
 
-    def record_request(self, name: str, incarnation: int, *, draining: bool) -> bool:
-        """Record a request from a member; return whether it has restarted.
+    def record_request(self, name: str, incarnation: int, *, draining: bool) -> None:
+        """Record a request from a member.
 
         This does not mark it up: a member that can send but cannot be reached is of no use.
 
@@ -148,10 +154,23 @@ class Membership:
         """
         self.require_current(name, incarnation)
         member = self._member(name)
-        restarted = incarnation > member.incarnation
         member.incarnation = incarnation
         member.draining = draining
-        return restarted
+
+    def current_peer(self, caller: common_pb2.Answerer) -> str:
+        """Return the name of a caller that is the latest run of another member, or raise."""
+        if not self.is_peer(caller.node):
+            raise PermissionDeniedError(
+                f"unknown peer {caller.node!r:.140}",
+                field="caller.node",
+                hint="the caller must be another member of the cluster",
+            )
+        if not caller.incarnation:
+            raise InvalidArgumentError(
+                "the caller has no incarnation", field="caller.incarnation", limit="at least 1"
+            )
+        self.require_current(caller.node, caller.incarnation)
+        return caller.node
 
     def require_current(self, name: str, incarnation: int) -> None:
         """Raise `IncarnationError` if a later incarnation of the member is known."""

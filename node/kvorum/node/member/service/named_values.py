@@ -32,6 +32,7 @@ from kvorum.core.keys import named_block_key, named_slot, slot_of
 from kvorum.core.validation import check_name, check_range
 from kvorum.node.control.cluster.slot_map import ServedSlots
 from kvorum.node.control.rpc.interceptor import Context, WatchStreams, remaining_s, send_update
+from kvorum.node.control.rpc.proto_conversion import not_opened
 from kvorum.node.engine.events.base import Condition as WriteCondition
 from kvorum.node.engine.events.base import Miss, NamespaceId, NamespaceRecord, WriteItem
 from kvorum.node.engine.events.blocks import (
@@ -202,11 +203,7 @@ class NamedService(named_pb2_grpc.NamedServiceServicer):
         """Write a value, if its condition holds."""
         first = await anext(aiter(requests), None)
         if first is None or not first.HasField("open"):
-            raise InvalidArgumentError(
-                "the first message of a write must set open",
-                field="open",
-                hint="send the open message first",
-            )
+            raise not_opened("a write")
         opening = first.open
         target = await self._target(opening.context, opening.ref, context)
         when = _condition(opening)

@@ -29,7 +29,6 @@ from kvorum.core.errors import (
     NamespaceNotFoundError,
     TooLargeError,
     UnavailableError,
-    shown,
 )
 from kvorum.core.fingerprint import Fingerprint
 from kvorum.core.keys import tenant_salt
@@ -218,7 +217,7 @@ class NamespaceService(namespace_pb2_grpc.NamespaceServiceServicer):
         """Set a tenant's per-node quota."""
         self._node.authorizer.admin(request.context, context)
         quota, control = request.quota, self._node.control
-        self._require_tenant(quota.tenant, "quota.tenant")
+        self._node.authorizer.authenticator.check_tenant(quota.tenant, "quota.tenant")
         check_range(quota.quota_bytes, 0, _QUOTA_MAX, "quota.quota_bytes")
         body = set_quota(quota.tenant, quota.quota_bytes)
         result, revision = await control.submit(Kind.SET_QUOTA, body, remaining_s())
@@ -314,15 +313,8 @@ class NamespaceService(namespace_pb2_grpc.NamespaceServiceServicer):
         if not named:
             return self._node.authorizer.tenant(request, context)
         self._node.authorizer.admin(request, context)
-        self._require_tenant(named, "tenant")
+        self._node.authorizer.authenticator.check_tenant(named)
         return named
-
-    def _require_tenant(self, name: str, field: str) -> None:
-        known = self._node.authorizer.authenticator.tenants
-        if name not in known:
-            raise InvalidArgumentError(
-                f"unknown tenant {shown(name)}", field=field, limit=f"one of {', '.join(known)}"
-            )
 
     def _is_operator(self, context: Context) -> bool:
         return self._node.authorizer.authenticator.caller(context.invocation_metadata()).is_admin

@@ -6,7 +6,7 @@ import logging
 from typing import Final
 
 from kvorum.core import limits
-from kvorum.core.errors import InvalidArgumentError, PermissionDeniedError
+from kvorum.core.errors import InvalidArgumentError
 from kvorum.core.validation import check_range
 from kvorum.node.control.rpc.interceptor import Context, remaining_s
 from kvorum.node.engine.events.base import NamespaceId
@@ -14,7 +14,7 @@ from kvorum.node.ipc.change_messages import ChangeKind, ReadChanges
 from kvorum.node.member.cluster.membership import Membership
 from kvorum.node.member.context import ServiceContext
 from kvorum.node.member.health.monitor import HealthMonitor
-from kvorum.v1 import common_pb2, node_health_pb2, node_health_pb2_grpc
+from kvorum.v1 import node_health_pb2, node_health_pb2_grpc
 
 _LOG: Final = logging.getLogger(__name__)
 
@@ -45,7 +45,7 @@ class NodeHealthService(node_health_pb2_grpc.NodeHealthServiceServicer):
     ) -> node_health_pb2.RefillResponse:
         """Send a restarted peer its copies."""
         self._node.authorizer.peer(request.context, context)
-        name = self._current_peer(request.caller)
+        name = self._membership.current_peer(request.caller)
         transfer = await self._monitor.backfill.refill(
             name, request.caller.incarnation, request.disk_room_bytes
         )
@@ -58,7 +58,9 @@ class NodeHealthService(node_health_pb2_grpc.NodeHealthServiceServicer):
     ) -> node_health_pb2.ListChangesResponse:
         """Return a page of the deletes or overwrites that a peer may have missed."""
         self._node.authorizer.peer(request.context, context)
-        response = self._monitor.backfill.delivery_status(self._current_peer(request.caller))
+        response = self._monitor.backfill.delivery_status(
+            self._membership.current_peer(request.caller)
+        )
         check_range(request.kind, 0, max(ChangeKind), "kind")
         if request.kind:
             event = ReadChanges(ChangeKind(request.kind), request.since_ms, request.position)
@@ -70,7 +72,7 @@ class NodeHealthService(node_health_pb2_grpc.NodeHealthServiceServicer):
     ) -> node_health_pb2.HoldResponse:
         """Hold blocks for a peer that is about to restart."""
         self._node.authorizer.peer(request.context, context)
-        name = self._current_peer(request.caller)
+        name = self._membership.current_peer(request.caller)
         check_range(len(request.keys), 0, limits.BATCH_ITEMS_MAX, "keys")
         check_range(len(request.sizes), len(request.keys), len(request.keys), "sizes")
         namespace = NamespaceId(request.tenant, request.namespace)
@@ -82,7 +84,7 @@ class NodeHealthService(node_health_pb2_grpc.NodeHealthServiceServicer):
     ) -> node_health_pb2.RejoinResponse:
         """Readmit a peer that lost its disk, if that is safe."""
         self._node.authorizer.peer(request.context, context)
-        name = self._current_peer(request.caller)
+        name = self._membership.current_peer(request.caller)
         consensus = self._node.groups.named(request.group).embedded
         if consensus is None or not 0 < request.disk_incarnation < 2**63:
             raise InvalidArgumentError(
@@ -97,9 +99,3 @@ class NodeHealthService(node_health_pb2_grpc.NodeHealthServiceServicer):
             request.disk_incarnation,
         )
         return node_health_pb2.RejoinResponse()
-
-    def _current_peer(self, caller: common_pb2.Answerer) -> str:
-        if not self._membership.is_peer(caller.node) or not caller.incarnation:
-            raise PermissionDeniedError(f"unknown peer {caller.node!r:.140}", field="caller.node")
-        self._membership.require_current(caller.node, caller.incarnation)
-        return caller.node

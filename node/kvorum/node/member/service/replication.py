@@ -12,8 +12,6 @@ from kvorum.core import limits
 from kvorum.core.errors import (
     DeadlineError,
     DrainingError,
-    InvalidArgumentError,
-    PermissionDeniedError,
 )
 from kvorum.core.validation import check_count
 from kvorum.node.control.cluster.channels import PeerChannels
@@ -21,6 +19,7 @@ from kvorum.node.control.cluster.compression import WIRE_CODECS
 from kvorum.node.control.cluster.peer_calls import PeerBulk
 from kvorum.node.control.copies.receiver import ReplicaStream
 from kvorum.node.control.rpc.interceptor import Context
+from kvorum.node.control.rpc.proto_conversion import not_opened
 from kvorum.node.engine.events.base import NamespaceId
 from kvorum.node.engine.events.cluster import (
     BUCKETS,
@@ -40,7 +39,7 @@ from kvorum.node.member.cluster.membership import Membership, require_level
 from kvorum.node.member.cluster.prefix_pruner import handle_prune
 from kvorum.node.member.context import ServiceContext
 from kvorum.placement.mirrors import ReadLoad, SlotLoad
-from kvorum.v1 import common_pb2, node_health_pb2, replication_pb2, replication_pb2_grpc
+from kvorum.v1 import node_health_pb2, replication_pb2, replication_pb2_grpc
 from kvorum.v1.frames import Frame
 
 Resend: TypeAlias = "Callable[[str, NamespaceId, Mapping[bytes, int]], Awaitable[list[bytes]]]"
@@ -86,7 +85,7 @@ class ReplicationService(replication_pb2_grpc.ReplicationServiceServicer):
     ) -> replication_pb2.HelloResponse:
         """Answer a heartbeat."""
         self._node.authorizer.peer(request.context, context)
-        name = self._peer(request.caller)
+        name = self._membership.current_peer(request.caller)
         require_level(name, request.protocol_level, self._node.map_store.protocol_level)
         self._membership.record_request(name, request.caller.incarnation, draining=request.draining)
         self._membership.record_level(name, request.protocol_level)
@@ -111,7 +110,10 @@ class ReplicationService(replication_pb2_grpc.ReplicationServiceServicer):
             SlotLoad(s.slot, s.reads, s.blocks) for s in request.slots if s.slot < limits.SLOTS
         )
         hot = self._membership.hot
-        hot.loads[self._peer(request.caller)] = time.monotonic(), ReadLoad(request.reads, (*slots,))
+        hot.loads[self._membership.current_peer(request.caller)] = (
+            time.monotonic(),
+            ReadLoad(request.reads, (*slots,)),
+        )
         return replication_pb2.ReportReadsResponse(mirrors=hot.published.mirrors)
 
     async def ListVersions(
@@ -186,8 +188,7 @@ class ReplicationService(replication_pb2_grpc.ReplicationServiceServicer):
     ) -> replication_pb2.ResendResponse:
         """Queue blocks for a peer that lost them."""
         self._node.authorizer.peer(request.context, context)
-        name = self._peer(request.caller)
-        self._membership.require_current(name, request.caller.incarnation)
+        name = self._membership.current_peer(request.caller)
         check_count(request.blocks, limits.BATCH_ITEMS_MAX, "blocks", low=0)
         namespace_id = NamespaceId(request.tenant, request.namespace)
         slots = {block.key: block.slot for block in request.blocks}
@@ -222,10 +223,12 @@ class ReplicationService(replication_pb2_grpc.ReplicationServiceServicer):
     async def _replicate(
         self, requests: AsyncIterator[Frame[replication_pb2.ReplicateRequest]], context: Context
     ) -> None:
-        opening = _opening(await _next(requests))
+        first = await _next(requests)
+        if first is None or not first.head.HasField("open"):
+            raise not_opened("a replication stream")
+        opening = first.head.open
         self._node.authorizer.peer(opening.context, context)
-        name = self._peer(opening.sender)
-        self._membership.require_current(name, opening.sender.incarnation)
+        name = self._membership.current_peer(opening.sender)
         await self._wait_synced()
         peer = await self._bulk_of(name)
         stream = ReplicaStream(self._node.driver, peer=peer)
@@ -274,19 +277,6 @@ class ReplicationService(replication_pb2_grpc.ReplicationServiceServicer):
             async with asyncio.timeout(SYNC_TIMEOUT_S):
                 await self._node.groups.view.wait_applied(1)
 
-    def _peer(self, caller: common_pb2.Answerer) -> str:
-        if not self._membership.is_peer(caller.node):
-            raise PermissionDeniedError(
-                f"unknown peer {caller.node!r:.140}",
-                field="caller.node",
-                hint="the caller must be another member of the cluster",
-            )
-        if not caller.incarnation:
-            raise InvalidArgumentError(
-                "the caller has no incarnation", field="caller.incarnation", limit="at least 1"
-            )
-        return caller.node
-
     def _update_lag(self, name: str, stream: ReplicaStream) -> None:
         if stream.behind_since_ms is None:
             self._node.lifecycle.clear_lag(name)
@@ -300,15 +290,3 @@ async def _next(
     """Return the next message, or None at the end; raise `TimeoutError` if the peer stalls."""
     async with asyncio.timeout(SILENCE_S_MAX):
         return await anext(requests, None)
-
-
-def _opening(
-    frame: Frame[replication_pb2.ReplicateRequest] | None,
-) -> replication_pb2.ReplicateOpen:
-    if frame is None or not frame.head.HasField("open"):
-        raise InvalidArgumentError(
-            "the first message of a replication stream must set open",
-            field="open",
-            hint="send the open message first",
-        )
-    return frame.head.open

@@ -152,11 +152,9 @@ class UsageService(usage_pb2_grpc.UsageServiceServicer):
         return self._node.authorizer.tenant(request, context)
 
     def _check_tenant(self, name: str, *, must_exist: bool) -> None:
-        known = self._node.authorizer.authenticator.tenants
-        if check_name(name, "tenant") not in known and must_exist:
-            raise InvalidArgumentError(
-                f"unknown tenant {shown(name)}", field="tenant", limit=f"one of {', '.join(known)}"
-            )
+        check_name(name, "tenant")
+        if must_exist:
+            self._node.authorizer.authenticator.check_tenant(name)
 
     async def _hot_blocks(self, request: usage_pb2.SetHotPrefixRequest) -> tuple[int, bytes]:
         """Return the tokens in a prefix's full blocks, and their truncated keys."""

@@ -13,7 +13,7 @@ from kvorum.core import limits
 from kvorum.core.errors import ChecksumError, InvalidArgumentError, KvorumError, UnavailableError
 from kvorum.core.validation import check_count, check_range
 from kvorum.node.control.rpc.interceptor import ConcurrencyLimit, Context
-from kvorum.node.control.rpc.proto_conversion import check_payload
+from kvorum.node.control.rpc.proto_conversion import check_payload, not_opened
 from kvorum.node.member.context import ServiceContext
 from kvorum.node.member.strong.garbage_collection import PayloadCollector
 from kvorum.node.member.strong.payload import Payload, PayloadId, head_bytes
@@ -104,7 +104,9 @@ class StrongService(strong_pb2_grpc.StrongServiceServicer):
         is_whole = len(first.head.ends) == len(first.head.open.payloads)
         is_small = is_whole and first.payload.nbytes <= PAYLOAD_BYTES_MAX
         with self._stages.enter(CALL_SHARE if is_small else 1):
-            opening = _opening(first)
+            if not first.head.HasField("open"):
+                raise not_opened("a staging")
+            opening = first.head.open
             self._node.authorizer.peer(opening.context, context)
             check_count(opening.payloads, limits.BATCH_ITEMS_MAX, "open.payloads")
             payloads = [
@@ -294,13 +296,3 @@ async def _next(
             field="chunks",
             limit=f"{SILENCE_S_MAX:g} s",
         ) from error
-
-
-def _opening(frame: Frame[strong_pb2.StageRequest]) -> strong_pb2.StageOpen:
-    if not frame.head.HasField("open"):
-        raise InvalidArgumentError(
-            "the first message of a staging must set open",
-            field="open",
-            hint="send the open message first",
-        )
-    return frame.head.open

@@ -57,19 +57,19 @@ def test_member_that_sends_requests_but_does_not_respond_is_marked_down() -> Non
     members, time = make_membership()
     members.record_response(PEER, 7, draining=False)
     time.pass_ms(3_001)
-    assert not members.record_request(PEER, 7, draining=False)
+    members.record_request(PEER, 7, draining=False)
     assert members.state(PEER) is MemberState.DOWN
-    assert members.record_request(PEER, 9, draining=False)
+    members.record_request(PEER, 9, draining=False)
     assert members.incarnation(PEER) == 9
     with pytest.raises(IncarnationError):
         members.record_request(PEER, 7, draining=False)
 
 
-def test_newer_incarnation_is_reported_and_an_older_one_is_refused() -> None:
+def test_newer_incarnation_is_recorded_and_an_older_one_is_refused() -> None:
     members, _ = make_membership()
-    assert members.record_response(PEER, 7, draining=False)
-    assert not members.record_response(PEER, 7, draining=False)
-    assert members.record_response(PEER, 9, draining=False)
+    members.record_response(PEER, 7, draining=False)
+    members.record_response(PEER, 7, draining=False)
+    members.record_response(PEER, 9, draining=False)
     with pytest.raises(IncarnationError) as caught:
         members.record_response(PEER, 7, draining=True)
     assert caught.value.limit == "at least 9"
