@@ -19,21 +19,11 @@ from kvorum.node.member.reporting.monitor import Monitor
 
 
 class MigrationHost:
-    """Owns a node's migration components, and runs the node's `throttle`.
+    """Owns a node's migration components, and runs the node's `throttle`."""
 
-    Without a `monitor`, the throttle does not adapt.
-    """
-
-    def __init__(
-        self,
-        context: MigrationContext,
-        monitor: Monitor | None = None,
-        throttle: NodeThrottle | None = None,
-    ) -> None:
+    def __init__(self, context: MigrationContext, monitor: Monitor, throttle: NodeThrottle) -> None:
         self.streams = MigrationStreams(context)
-        self.throttle = throttle or NodeThrottle(
-            context.config, context.channels, context.lifecycle
-        )
+        self.throttle = throttle
         self._monitor = monitor
         copier = ShardCopier(context, self.streams, self.throttle)
         self._cleanup = OrphanCleanup(context, copier)
@@ -49,8 +39,7 @@ class MigrationHost:
         """Run the background tasks until cancelled."""
         async with asyncio.TaskGroup() as group:
             group.create_task(self.streams.run(), name="migration streams")
-            if self._monitor is not None:
-                adapting = self.throttle.run(self._monitor.delays, self._monitor.client_load)
-                group.create_task(adapting, name="throttle")
+            adapting = self.throttle.run(self._monitor.delays, self._monitor.client_load)
+            group.create_task(adapting, name="throttle")
             group.create_task(self._coordinator.run(), name="migration coordinator")
             group.create_task(self._cleanup.run(), name="orphan cleanup")

@@ -7,14 +7,16 @@ from typing import Final
 
 from kvorum.consensus.machines.control.commands import set_policy
 from kvorum.consensus.machines.control.machine import ControlMachine
+from kvorum.core.errors import UnavailableError
 from kvorum.core.pacing.rate_limiter import UNLIMITED_BYTES_PER_S
 from kvorum.node.config import NodeConfig
 from kvorum.node.control.cluster.channels import PeerChannels
 from kvorum.node.control.cluster.slot_map import ServedSlots
 from kvorum.node.control.lifecycle import Lifecycle
-from kvorum.node.member.cluster.membership import Membership
+from kvorum.node.member.cluster.membership import Membership, MemberState
 from kvorum.node.member.groups.groups import Groups
 from kvorum.node.runtime.driver import EngineClient
+from kvorum.placement.topology import Member
 
 POLICY: Final = "moves.bytes_per_s"
 
@@ -30,6 +32,24 @@ class MigrationContext:
     channels: PeerChannels
     lifecycle: Lifecycle
     membership: Membership
+
+
+def is_up(context: MigrationContext, member: Member) -> bool:
+    """Return whether a member is this node, or is not known to be down."""
+    is_own = member.name == context.lifecycle.identity.member.name
+    return is_own or context.membership.state(member.name) is not MemberState.DOWN
+
+
+def live_members(context: MigrationContext, shard: int) -> list[Member]:
+    """Return the members of a shard that are not known to be down.
+
+    Raises:
+        UnavailableError: there is none, so nothing may be dropped or switched.
+    """
+    live = [one for one in context.standing.map.shard_members(shard) if is_up(context, one)]
+    if not live:
+        raise UnavailableError(f"all members of shard {shard} are down", field="shard")
+    return live
 
 
 def rate_limit_of(machine: ControlMachine) -> int:

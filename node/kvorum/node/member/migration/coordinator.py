@@ -15,7 +15,7 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final, Protocol
 
-from kvorum.consensus.machines.command import Kind, Outcome, Result
+from kvorum.consensus.machines.command import Kind, Outcome
 from kvorum.consensus.machines.control.commands import (
     LeaseGuard,
     acquire_lease,
@@ -111,7 +111,7 @@ class MigrationLease:
         result = await self._control.submit(Kind.ACQUIRE_LEASE, body, _CALL_S)
         if result.outcome is not Outcome.OK:
             return False
-        self.token = _token(result)
+        self.token = Reader(result.body).u64()
         return True
 
     async def keep_alive(self) -> None:
@@ -142,10 +142,6 @@ class MigrationLease:
             await self._control.submit(
                 Kind.RELEASE_LEASE, release_lease(LEASE_NAME, token), _CALL_S
             )
-
-
-def _token(result: Result) -> int:
-    return Reader(result.body).u64()
 
 
 class TierMigrator(Protocol):

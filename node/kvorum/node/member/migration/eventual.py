@@ -4,13 +4,12 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
+from functools import partial
 from typing import Final
 
-from kvorum.core.errors import UnavailableError
 from kvorum.node.control.cluster.channels import request_context
 from kvorum.node.control.cluster.group import require_control
-from kvorum.node.member.cluster.membership import MemberState
-from kvorum.node.member.migration.context import MigrationContext
+from kvorum.node.member.migration.context import MigrationContext, is_up, live_members
 from kvorum.node.member.timers import scaled_s
 from kvorum.placement.move_driver import Order
 from kvorum.placement.moves import Action, MoveStep
@@ -54,11 +53,9 @@ class MoveClient:
         peer = self._channels.peer(member)
         return await peer.call(peer.moves.Bring, request, CALL_S)
 
-    async def drop_slots(
-        self, member: Member, order: Order, share: int = 1
-    ) -> shard_pb2.LeaveResponse:
+    async def drop_slots(self, member: Member, order: Order) -> shard_pb2.LeaveResponse:
         """Have a member drop a batch's slots."""
-        request = shard_pb2.LeaveRequest(context=self._request_context, order=_order(order, share))
+        request = shard_pb2.LeaveRequest(context=self._request_context, order=_order(order, 1))
         peer = self._channels.peer(member)
         return await peer.call(peer.moves.Leave, request, CALL_S)
 
@@ -79,8 +76,8 @@ class EventualMigrator:
     def __init__(self, context: MigrationContext, client: MoveClient) -> None:
         self._served_slots = context.standing
         self._groups = context.groups
-        self._own = context.lifecycle.identity.member
-        self._membership = context.membership
+        self._live_members = partial(live_members, context)
+        self._is_up = partial(is_up, context)
         self._client = client
 
     async def carry_out(self, order: Order) -> bool:
@@ -153,17 +150,3 @@ class EventualMigrator:
         for member in self._live_members(shard):
             while (await self._client.drop_slots(member, order)).more:
                 pass
-
-    def _live_members(self, shard: int) -> list[Member]:
-        """Return the members of a shard that are not known to be down."""
-        live = [
-            member for member in self._served_slots.map.shard_members(shard) if self._is_up(member)
-        ]
-        if not live:
-            raise UnavailableError(f"all members of shard {shard} are down", field="shard")
-        return live
-
-    def _is_up(self, member: Member) -> bool:
-        if member == self._own:
-            return True
-        return self._membership.state(member.name) is not MemberState.DOWN

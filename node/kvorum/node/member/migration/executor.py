@@ -32,8 +32,13 @@ from kvorum.node.engine.events.cluster import (
     ListTombstones,
     PinMark,
 )
-from kvorum.node.member.cluster.membership import MemberState
-from kvorum.node.member.migration.context import POLICY, MigrationContext, decode_rate_limit
+from kvorum.node.member.migration.context import (
+    POLICY,
+    MigrationContext,
+    decode_rate_limit,
+    is_up,
+    live_members,
+)
 from kvorum.node.member.migration.pins import (
     LeftPins,
     PinFinder,
@@ -132,7 +137,7 @@ class MigrationStreams:
         A substitute hands its copies off later; see `Handoff`.
         """
         members = self._served_slots.map.shard_members(shard)
-        down = [member.name for member in members if not self.is_up(member)]
+        down = [member.name for member in members if not is_up(self._context, member)]
         return self._served_slots.map.homes(shard, slot, replicas, down)
 
     def zone_targets(self, shard: int, record: NamespaceRecord | None) -> tuple[Member, ...] | None:
@@ -144,12 +149,8 @@ class MigrationStreams:
             return None
         zone = self._context.lifecycle.identity.member.zone
         members = self._served_slots.map.shard_members(shard)
-        found = tuple(one for one in members if one.zone == zone and self.is_up(one))
+        found = tuple(one for one in members if one.zone == zone and is_up(self._context, one))
         return found if found or record.policy.local else None
-
-    def is_up(self, member: Member) -> bool:
-        """Return whether a member is not known to be down."""
-        return self._context.membership.state(member.name) is not MemberState.DOWN
 
     def stream_to(self, member: Member) -> ReplicationStream:
         """Return the stream to a member, creating it if needed. `run` connects it shortly."""
@@ -243,7 +244,7 @@ class ShardCopier:
         """
         deletes = await self._driver.apply(ListTombstones(tuple(request.slots)))
         throttle = BackfillThrottle(self._context.config, request.bytes_per_s)
-        for member in self._live_members(request.shard):
+        for member in live_members(self._context, request.shard):
             for delete in deletes:
                 request.check()
                 await throttle.offer(self._streams.stream_to(member), delete)
@@ -265,7 +266,7 @@ class ShardCopier:
         ends_s = loop.time() + WORK_S
         members = [
             one
-            for one in self._live_members(request.shard)
+            for one in live_members(self._context, request.shard)
             if not zone_only or one.zone == own.zone
         ]
         name = request.order, request.shard, tuple(request.slots), zone_only, request.in_use_only
@@ -298,7 +299,7 @@ class ShardCopier:
         Raises:
             KvorumError: a member is unreachable, or `request.check` raised.
         """
-        members, left = self._live_members(request.shard), dict[NamespaceRecord, Unheld]()
+        members, left = live_members(self._context, request.shard), dict[NamespaceRecord, Unheld]()
         for record in await marked_records(self._driver):
             if (unheld := await self._pins.unheld(record, request.slots, members)).pins:
                 left[record] = unheld
@@ -420,7 +421,7 @@ class ShardCopier:
         own, suspect = self._context.lifecycle.identity.member, set[bytes]()
         homes, replicas = self._served_slots.map.homes, record.policy.replicas
         for member in self._served_slots.map.shard_members(own.shard):
-            if member != own and self._streams.is_up(member):
+            if member != own and is_up(self._context, member):
                 its = [one for one in blocks if member in homes(own.shard, one.slot, replicas)]
                 suspect |= await DeleteAuditor(self._comparer(member), self._driver).suspect(
                     record, its
@@ -433,19 +434,7 @@ class ShardCopier:
         ours, theirs = map(self._served_slots.map.shard_members, (own.shard, shard))
         if {one.zone for one in ours} != {one.zone for one in theirs}:
             return False
-        return any(one.zone == own.zone and self._streams.is_up(one) for one in theirs)
-
-    def _live_members(self, shard: int) -> tuple[Member, ...]:
-        """Return the live members of a shard.
-
-        Raises:
-            UnavailableError: there is none, so nothing may be dropped here.
-        """
-        members = self._served_slots.map.shard_members(shard)
-        found = tuple(one for one in members if self._streams.is_up(one))
-        if not found:
-            raise UnavailableError(f"all members of shard {shard} are down", field="shard")
-        return found
+        return any(one.zone == own.zone and is_up(self._context, one) for one in theirs)
 
 
 class Fences:

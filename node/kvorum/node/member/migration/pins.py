@@ -25,8 +25,7 @@ from kvorum.node.engine.events.base import NamespaceId, NamespaceRecord
 from kvorum.node.engine.events.blocks import Stat
 from kvorum.node.engine.events.cluster import GetPinRoom, ListChangedPins, ListPins, PinMark
 from kvorum.node.engine.events.load import GetPinnedBytes
-from kvorum.node.member.cluster.membership import MemberState
-from kvorum.node.member.migration.context import MigrationContext
+from kvorum.node.member.migration.context import MigrationContext, is_up
 from kvorum.node.runtime.driver import EngineClient
 from kvorum.placement.pin_room import PINNED_MAX, PinUsage, Shortfall, shortfalls
 from kvorum.placement.plan import Move, apply
@@ -109,8 +108,7 @@ class PinRoomCheck:
     async def _usage(self, member: Member, timeout_s: float) -> dict[str, PinUsage] | None:
         """Return a member's limits; None without a response."""
         context, identity = self._context, self._context.lifecycle.identity
-        is_own = member.name == identity.member.name
-        if not is_own and context.membership.state(member.name) is MemberState.DOWN:
+        if not is_up(context, member):
             return None
         request = shard_pb2.GetPinUsageRequest(context=request_context(identity.map_digest))
         peer = context.channels.peer(member)
