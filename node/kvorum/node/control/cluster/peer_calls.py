@@ -21,10 +21,11 @@ from google.protobuf.message import DecodeError
 
 from kvorum.core.errors import ChecksumError, KvorumError, UnavailableError
 from kvorum.core.parsing.values import split_address
+from kvorum.node.control.cluster.peer import rpc_errors
 from kvorum.node.ipc.data_settings import OneSidedAccess
 from kvorum.node.ipc.messages import PullSource
 from kvorum.system.proxy import peer_proxy
-from kvorum.v1 import bulk_pb2, bulk_pb2_grpc, status
+from kvorum.v1 import bulk_pb2, bulk_pb2_grpc
 from kvorum.v1.context import request_context
 from kvorum.v1.frames import Frame, serialize
 from kvorum.wire.connections.call import CONNECT_S, AsyncCall, Call
@@ -117,23 +118,19 @@ class PeerBulk:
 
     async def has_restarted(self, source: PullSource) -> bool:
         """Renew the session, and return whether `source` is of an earlier run of the member."""
-        self._start_renewal()
-        if self._renewal is not None:
-            await asyncio.wait((self._renewal,), timeout=_FIRST_S)
+        await self.renew(_FIRST_S)
         return self._incarnation != source.incarnation
 
-    async def renew(self) -> None:
+    async def renew(self, timeout_s: float | None = None) -> None:
         """Open or renew the session now; a failure leaves the member to gRPC."""
         self._start_renewal()
         if self._renewal is not None:
-            await asyncio.wait((self._renewal,))
+            await asyncio.wait((self._renewal,), timeout=timeout_s)
 
     async def open(self) -> None:
         """On first use, wait briefly for a session."""
         if not self._has_tried:
-            self._start_renewal()
-            if self._renewal is not None:
-                await asyncio.wait((self._renewal,), timeout=_FIRST_S)
+            await self.renew(_FIRST_S)
             self._has_tried = True
 
     async def prepare_pulls(self) -> None:
@@ -188,10 +185,8 @@ class PeerBulk:
             session=pool.token,
             one_sided_transport=self._one_sided_transport,
         )
-        try:  # a node without calls rejects the peer token
+        with rpc_errors(pool.node):  # a node without calls rejects the peer token
             response = await self._stub.Hello(request, metadata=self._metadata, timeout=CONNECT_S)
-        except grpc.aio.AioRpcError as error:
-            raise status.from_rpc_error(error, pool.node) from error
         offered = [
             Endpoint(Transport.TCP, self._with_port_of(one.address), self._tls, "", peer_proxy())
             for one in response.endpoints

@@ -28,13 +28,13 @@ from kvorum.core.errors import (
 from kvorum.node.control.cluster.peer_calls import BULK, PeerCall
 from kvorum.node.member.strong.context import StrongContext
 from kvorum.node.member.strong.payload import Payload
-from kvorum.node.member.strong.peer_client import PeerClient, channel_closed
+from kvorum.node.member.strong.peer_client import PeerClient
 from kvorum.node.member.strong.store.payload_store import CopiedPayloads, IncomingPayload
 from kvorum.node.member.strong.store.segments import PayloadVerifier
 from kvorum.node.runtime.process import ignore_exception
 from kvorum.v1 import strong_pb2
 from kvorum.v1.frames import Frame
-from kvorum.v1.status import from_detail, from_rpc_error
+from kvorum.v1.status import from_detail
 
 QUEUE_FRAMES: Final = 1
 """Queued messages per zone, each of at most 1 MiB."""
@@ -156,18 +156,14 @@ class _Remote:
 
     async def _exchange(self, call: PeerCall, messages: _Messages) -> bool:
         """Stage the payloads and return whether the stream can be reused."""
-        name = self.peer.member.name
         pending_response = asyncio.ensure_future(call.read())
         pending_response.add_done_callback(
             ignore_exception
         )  # gRPC raises the call's error even if cancelled
         try:
-            ends = await self._send(call, messages, pending_response)
-            response: Any = await pending_response
-        except grpc.aio.AioRpcError as error:
-            raise from_rpc_error(error, name) from error
-        except asyncio.CancelledError as error:
-            raise channel_closed(name, error) from error
+            with self.peer.call_errors():
+                ends = await self._send(call, messages, pending_response)
+                response: Any = await pending_response
         finally:
             pending_response.cancel()
         self._take_results(strong_pb2.StageResponse() if response is grpc.aio.EOF else response)

@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections.abc import AsyncGenerator, AsyncIterator, Sequence
-from contextlib import asynccontextmanager
+from collections.abc import AsyncGenerator, AsyncIterator, Iterator, Sequence
+from contextlib import asynccontextmanager, contextmanager
 from functools import partial
 from typing import Any, Final, TypeAlias
 
@@ -23,7 +23,6 @@ from kvorum.placement.topology import Member
 from kvorum.v1 import strong_pb2, strong_pb2_grpc
 from kvorum.v1.batching import CALL_BYTES_MAX, PAYLOAD_BYTES_MAX
 from kvorum.v1.frames import Frame, decode_fetch_response, encode, stage_frames, strong_fetch_frames
-from kvorum.v1.status import from_rpc_error
 from kvorum.wire.batch import only_response
 from kvorum.wire.frames.calls import PATHS, Method
 
@@ -66,6 +65,19 @@ class PeerClient:
         self._stage_method = PeerMethod(Method.STAGE, bulk, _parse_stage_response, traffic)
         self._fetch_method = PeerMethod(Method.FETCH, bulk, decode_fetch_response, traffic)
 
+    @contextmanager
+    def call_errors(self) -> Iterator[None]:
+        """Raise `KvorumError` for a call that failed, or that its closed channel cancelled."""
+        name = self.member.name
+        try:
+            with rpc_errors(name):
+                yield
+        except asyncio.CancelledError as error:
+            task = asyncio.current_task()
+            if task is None or task.cancelling():  # the task itself was cancelled
+                raise
+            raise UnavailableError(f"the channel to {name} was closed", field="node") from error
+
     def stage(self) -> PeerCall:
         """Start a staging. The caller must release or cancel it."""
         return PeerCall(self._stage_method, self._grpc_stream)
@@ -85,13 +97,9 @@ class PeerClient:
         if batch is None or len(data) > CALL_BYTES_MAX:
             return None
         self.traffic[GRPC] += size_bytes
-        try:
+        with self.call_errors():
             responses = await batch.call(path, (data,), timeout_s)
             return only_response(responses, strong_pb2.StageResponse.FromString)
-        except grpc.aio.AioRpcError as error:
-            raise from_rpc_error(error, self.member.name) from error
-        except asyncio.CancelledError as error:
-            raise channel_closed(self.member.name, error) from error
 
     def _grpc_stream(self) -> StageStream:
         while self._idle:
@@ -131,11 +139,8 @@ class PeerClient:
         request = strong_pb2.DiscardRequest(
             context=self.request_context, write_ids=write_ids, parts=parts
         )
-        try:
-            with rpc_errors(self.member.name):
-                await self._stub.Discard(request, timeout=CHUNK_TIMEOUT_S, metadata=self._metadata)
-        except asyncio.CancelledError as error:
-            raise channel_closed(self.member.name, error) from error
+        with self.call_errors():
+            await self._stub.Discard(request, timeout=CHUNK_TIMEOUT_S, metadata=self._metadata)
 
     def pull_source(self) -> PullSource | None:
         """See `PeerBulk.pull_source`."""
@@ -201,32 +206,17 @@ class PeerClient:
         self, call: PeerCall, request: strong_pb2.FetchRequest | None = None
     ) -> _Response | None:
         try:
-            async with asyncio.timeout(CHUNK_TIMEOUT_S):
-                if request is not None:
-                    await call.request(Frame(request))
-                frame: Any = await call.read()
-        except grpc.aio.AioRpcError as error:
-            raise from_rpc_error(error, self.member.name) from error
+            with self.call_errors():
+                async with asyncio.timeout(CHUNK_TIMEOUT_S):
+                    if request is not None:
+                        await call.request(Frame(request))
+                    frame: Any = await call.read()
         except TimeoutError as error:
             raise UnavailableError(
                 f"{self.member.name} sent nothing for {CHUNK_TIMEOUT_S:g} s", field="payload"
             ) from error
-        except asyncio.CancelledError as error:
-            raise channel_closed(self.member.name, error) from error
         return None if frame is grpc.aio.EOF else frame
 
 
 def _parse_stage_response(data: bytearray) -> strong_pb2.StageResponse:
     return strong_pb2.StageResponse.FromString(bytes(data))
-
-
-def channel_closed(name: str, error: asyncio.CancelledError) -> KvorumError:
-    """Return the error for a call that was cancelled because its channel closed.
-
-    Raises:
-        CancelledError: the current task itself was cancelled.
-    """
-    task = asyncio.current_task()
-    if task is None or task.cancelling():
-        raise error
-    return UnavailableError(f"the channel to {name} was closed", field="node")
