@@ -189,13 +189,13 @@ class Node:
         )
         self.replicator = Replicator(config, file.map, near, channels, lifecycle, self.membership)
         context = ServiceContext(
-            file,
-            cast("Any", SimpleNamespace(map=file.map, wait_newer=_never)),
             self._served,
             near,
             Authorizer(lifecycle.identity, Authenticator(file)),
             lifecycle,
             Admission(config),
+            file,
+            cast("Any", SimpleNamespace(map=file.map, wait_newer=_never)),
             cast("Any", SimpleNamespace(view=_FakeControlView())),
             cast("Any", SimpleNamespace(hosts=SimpleNamespace(expects_hosts=False))),
             ClusterPrices(),

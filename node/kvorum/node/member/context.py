@@ -6,30 +6,23 @@ from dataclasses import dataclass
 
 from kvorum.core.errors import UnavailableError
 from kvorum.core.keys import tenant_salt
-from kvorum.node.control.cluster.slot_map import ClusterMapStore, ServedSlots
-from kvorum.node.control.lifecycle import Lifecycle
-from kvorum.node.control.rpc.context import Authorizer
-from kvorum.node.control.rpc.interceptor import Admission, remaining_s
+from kvorum.node.control.cluster.slot_map import ClusterMapStore
+from kvorum.node.control.rpc.context import ReadContext
+from kvorum.node.control.rpc.interceptor import remaining_s
 from kvorum.node.engine.events.base import NamespaceId
 from kvorum.node.member.groups.control_client import ControlClient
 from kvorum.node.member.groups.groups import Groups
 from kvorum.node.member.groups.host_log import HostLog
 from kvorum.node.member.groups.prices import ClusterPrices
-from kvorum.node.runtime.driver import EngineClient
 from kvorum.placement.cluster_file import ClusterFile
 
 
 @dataclass(frozen=True, slots=True)
-class ServiceContext:
+class ServiceContext(ReadContext):
     """The node components that all handlers share. `cluster` is the file as of bootstrap."""
 
     cluster: ClusterFile
     map_store: ClusterMapStore
-    served_slots: ServedSlots
-    driver: EngineClient
-    authorizer: Authorizer
-    lifecycle: Lifecycle
-    admission: Admission
     groups: Groups
     control: ControlClient
     prices: ClusterPrices

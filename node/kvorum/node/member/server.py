@@ -451,13 +451,13 @@ class Node:
     def _dependencies(self, child: DataProcessHandle) -> ServerDependencies:
         authorizer = Authorizer(self._lifecycle.identity, self._authenticator)
         node = ServiceContext(
-            self._cluster,
-            self._map_store,
             self._served_slots,
             self._driver,
             authorizer,
             self._lifecycle,
             self._admission,
+            self._cluster,
+            self._map_store,
             self._groups,
             self._control,
             self._prices,

@@ -17,13 +17,9 @@ from kvorum.node.control.cluster.control_view import (
 )
 from kvorum.node.control.cluster.group import CONTROL_SHARD
 from kvorum.node.control.cluster.peer import rpc_errors
-from kvorum.node.control.cluster.slot_map import ServedSlots
-from kvorum.node.control.lifecycle import Lifecycle
-from kvorum.node.control.rpc.context import Authorizer
-from kvorum.node.control.rpc.interceptor import Admission
+from kvorum.node.control.rpc.context import ReadContext
 from kvorum.node.ipc.messages import SetTenants
 from kvorum.node.nonvoting.refusals import Refusals
-from kvorum.node.runtime.driver import EngineClient
 from kvorum.placement.credentials import Credential, RedactedFile, effective
 from kvorum.placement.slots import SlotMap
 from kvorum.placement.topology import ClusterMap, Member
@@ -31,17 +27,12 @@ from kvorum.v1 import group_pb2, group_pb2_grpc
 
 
 @dataclass(frozen=True, slots=True)
-class NonVotingContext:
-    """The components that the handlers of an edge or a host node share; see `ReadContext`."""
+class NonVotingContext(ReadContext):
+    """The components that the handlers of an edge or a host node share."""
 
     cluster_name: str
     cluster: RedactedFile
     salts: dict[str, bytes] = field(repr=False)
-    served_slots: ServedSlots
-    driver: EngineClient
-    authorizer: Authorizer
-    lifecycle: Lifecycle
-    admission: Admission
 
     def salt(self, tenant: str) -> bytes:
         """Return a tenant's key salt, or raise `UnavailableError`."""

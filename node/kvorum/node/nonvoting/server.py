@@ -129,14 +129,14 @@ class NonVotingNode(abc.ABC):
         )
         self._driver = driver = RemoteDriver(self._arena, clock)
         self._node = NonVotingContext(
-            state.map.cluster,
-            cluster,
-            dict(state.salts),
             ServedSlots(0, self._own_map, _ignore_slots),
             driver,
             Authorizer(identity, authenticator),
             Lifecycle(identity, clock),
             Admission(config, own.zone, state.map.zones),
+            state.map.cluster,
+            cluster,
+            dict(state.salts),
         )
         tls = self._certificates.files if self._certificates else None
         self._channels = channels = PeerChannels(config, token, tls, own.zone)

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from typing import Protocol
+import abc
+from dataclasses import dataclass
 
 from kvorum.core import limits
 from kvorum.core.errors import IncarnationError, MapMismatchError, ProtocolVersionError
@@ -114,28 +115,16 @@ class Authorizer:
         self.check_context(request)
 
 
-class ReadContext(Protocol):
+@dataclass(frozen=True, slots=True)
+class ReadContext(abc.ABC):
     """The components that reads need: a `ServiceContext` or a `NonVotingContext`."""
 
+    served_slots: ServedSlots
+    driver: EngineClient
+    authorizer: Authorizer
+    lifecycle: Lifecycle
+    admission: Admission
+
+    @abc.abstractmethod
     def salt(self, tenant: str) -> bytes:
         """Return a tenant's key salt."""
-
-    @property
-    def served_slots(self) -> ServedSlots:
-        """The slots that the node serves."""
-
-    @property
-    def driver(self) -> EngineClient:
-        """The engine."""
-
-    @property
-    def authorizer(self) -> Authorizer:
-        """Authenticates requests."""
-
-    @property
-    def lifecycle(self) -> Lifecycle:
-        """The node's identity and state."""
-
-    @property
-    def admission(self) -> Admission:
-        """The concurrency limits and call counts."""
