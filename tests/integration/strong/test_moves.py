@@ -36,7 +36,7 @@ VALUE = ValueName(NAMESPACE, "value", SLOT)
 
 
 class Pair:
-    """The `ShardAccess` of a migration between two shards."""
+    """Stands in for `RemoteShards` in a migration between two shards."""
 
     def __init__(self, *shards: Zones) -> None:
         self._shards = shards

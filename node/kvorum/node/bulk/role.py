@@ -129,7 +129,6 @@ def reply(  # noqa: PLR0913  # the header's fields
     handle: int = 0,
     count: int = 0,
     payload_bytes: int = 0,
-    staleness_ms: int = 0,
 ) -> bytes:
     """Return the header and body of a response."""
     return pack_plain(
@@ -140,7 +139,7 @@ def reply(  # noqa: PLR0913  # the header's fields
         role.incarnation,
         handle,
         count,
-        staleness_ms,  # in place of the deadline
+        0,  # no staleness, in place of the deadline
         payload_bytes,
         body,
     )

@@ -16,7 +16,7 @@ SESSIONS_MAX: Final = 16_384
 
 @dataclass(slots=True)
 class Session:
-    """A session, checked on every request; closing it sets `expires_ms` to 0.
+    """A session, checked on every request; a renewal or a revocation changes `expires_ms`.
 
     `zone` is the caller's zone as `caller_zone` names it.
     """
@@ -78,12 +78,6 @@ class Sessions:
             session.expires_ms = expires_ms
             self._sessions[digest] = self._sessions.pop(digest)
 
-    def close(self, digest: bytes) -> None:
-        """Close a session; its connections fail on their next request."""
-        session = self._forget(digest)
-        if session is not None:
-            session.expires_ms = 0
-
     def find(self, token: bytes) -> Session | None:
         """Return a token's live session, or None. Hashing first prevents timing attacks."""
         session = self._sessions.get(hashlib.sha256(token).digest())
@@ -116,8 +110,5 @@ class Sessions:
                     limit=f"{self._max} sessions, {self._tenant_max} per tenant",
                 )
 
-    def _forget(self, digest: bytes) -> Session | None:
-        session = self._sessions.pop(digest, None)
-        if session is not None:
-            self._of_tenant[session.tenant] -= 1
-        return session
+    def _forget(self, digest: bytes) -> None:
+        self._of_tenant[self._sessions.pop(digest).tenant] -= 1

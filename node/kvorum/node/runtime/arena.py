@@ -20,7 +20,7 @@ import os
 import threading
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from typing import Final, Self
+from typing import Final
 
 from kvorum.core.errors import InvalidArgumentError
 from kvorum.system import cgroups, memfd, numa
@@ -82,11 +82,6 @@ class Arena:
         self._spare = _memory_file(self.capacity) if spare is None else spare
         self._prefaulters: list[threading.Thread] = []
         self._files_lock = threading.Lock()  # keeps both files open during a copy or a switch
-
-    @classmethod
-    def attach(cls, file: int, capacity: int) -> Self:
-        """Map an arena that another process created."""
-        return cls(capacity, file)
 
     @property
     def file(self) -> int:

@@ -44,11 +44,10 @@ def test_renewal_extends_a_session_that_is_in_use() -> None:
     sessions.open(digest(b"a"), "tenant", 3_000)
     assert found is not None
     found.check(2_500)
-    sessions.close(digest(b"a"))
-    sessions.close(digest(b"a"))
+    sessions.open(digest(b"a"), "tenant", 0)  # a revocation
     with pytest.raises(UnauthenticatedError):
         found.check(2_500)
-    assert len(sessions) == 0
+    assert sessions.find(b"a") is None
 
 
 def test_another_tenant_cannot_renew_a_session() -> None:
@@ -90,5 +89,5 @@ def test_one_tenant_cannot_use_up_all_sessions() -> None:
         sessions.open(digest(b"c"), "greedy", 2_000)
     sessions.open(digest(b"d"), "other", 2_000)
     sessions.open(digest(b"a"), "greedy", 3_000)
-    sessions.close(digest(b"b"))
+    sessions.open(digest(b"b"), "greedy", 0)
     sessions.open(digest(b"c"), "greedy", 2_000)

@@ -87,7 +87,7 @@ def test_prefault_uses_huge_pages_in_every_process_and_keeps_the_contents() -> N
     """
     before = arena_mappings()
     first = Arena(9 * MIB)
-    second = Arena.attach(os.dup(first.file), 9 * MIB)
+    second = Arena(9 * MIB, os.dup(first.file))
     first.view(3 * MIB, 4)[:] = b"abcd"
     first.seal()
     for arena in (first, second):
@@ -138,7 +138,7 @@ def test_arena_is_unmapped_after_the_last_view() -> None:
 def test_sealed_arena_allows_new_mappings_only_for_reading() -> None:
     """Method: a second arena over the same memory file, as the data process has it."""
     arena = Arena(2 * PAGE)
-    other = Arena.attach(os.dup(arena.file), 2 * PAGE)
+    other = Arena(2 * PAGE, os.dup(arena.file))
     other.view(0, 4)[:] = b"abcd"
     assert bytes(arena.view(0, 4)) == b"abcd"
     assert arena.seal()
@@ -157,7 +157,7 @@ def test_sealed_arena_allows_new_mappings_only_for_reading() -> None:
 def test_attaching_a_file_of_another_size_is_refused() -> None:
     arena = Arena(PAGE)
     with pytest.raises(InvalidArgumentError) as caught:
-        Arena.attach(os.dup(arena.file), 2 * PAGE)
+        Arena(2 * PAGE, os.dup(arena.file))
     assert caught.value.field == "memory"
     arena.close()
     with pytest.raises(ValueError, match="is closed"):

@@ -98,9 +98,6 @@ class Group(Protocol, Generic[M_co]):
     def subscribe(self, callback: Subscriber) -> Callable[[], None]:
         """Call `callback` with every event of the replica; see `Consensus.subscribe`."""
 
-    async def transfer(self, to: str, deadline_s: float) -> None:
-        """Transfer leadership; see `Consensus.transfer`."""
-
 
 def require_control(control: Group[ControlMachine] | None) -> Group[ControlMachine]:
     """Return the local replica of the control group, or raise `UnavailableError`."""

@@ -311,7 +311,7 @@ class ReplicaGroup(Generic[M]):
         return self._consensus.subscribe(callback)
 
     async def transfer(self, to: str, deadline_s: float) -> None:
-        """See `Group.transfer`."""
+        """Transfer leadership; see `Consensus.transfer`."""
         await self._consensus.transfer(to, deadline_s)
 
     async def readmit(self, node: str, incarnation: int, deadline_s: float) -> None:

@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
-from typing import Final, NamedTuple, Protocol
+from typing import Final, NamedTuple
 
 import grpc.aio
 
@@ -42,36 +42,8 @@ MISSING_MAX: Final = 16
 """Payloads that a member may lack at the switch. It reads those from the source on demand."""
 
 
-class ShardAccess(Protocol):
-    """The operations that migration needs from the source and target shards."""
-
-    async def submit(self, shard: int, kind: Kind, body: bytes) -> Result:
-        """Submit a command to a shard's group.
-
-        Raises:
-            OutcomeUnknownError: it may have been applied, or may be later.
-            KvorumError: it was not applied.
-        """
-
-    def export(
-        self, shard: int, slots: Sequence[int], after: int
-    ) -> AsyncIterator[strong_pb2.ExportSlotsResponse]:
-        """Yield a shard's entries for `slots`; see `PassageService.ExportSlots`.
-
-        Raises:
-            KvorumError: no member completed the export.
-        """
-
-    async def fetch(self, shard: int, slots: Sequence[int], bytes_per_s: int) -> list[int | None]:
-        """Have a shard's members fetch the payloads of `slots`.
-
-        Returns:
-            Per member, the number of entries whose payload is missing, or None if it failed.
-        """
-
-
 class RemoteShards:
-    """`ShardAccess` over gRPC, from a member of the control group."""
+    """What migration needs of the source and target shards, from a member of the control group."""
 
     def __init__(self, context: MigrationContext) -> None:
         self._groups = context.groups
@@ -81,7 +53,12 @@ class RemoteShards:
         self._channels = context.channels
 
     async def submit(self, shard: int, kind: Kind, body: bytes) -> Result:
-        """See `ShardAccess.submit`."""
+        """Submit a command to a shard's group.
+
+        Raises:
+            OutcomeUnknownError: it may have been applied, or may be later.
+            KvorumError: it was not applied.
+        """
         if shard == self._identity.member.shard:
             return await self._groups.shard.submit(kind, body, CALL_S)
         last: KvorumError = UnavailableError(f"shard {shard} has no member")
@@ -101,7 +78,11 @@ class RemoteShards:
     async def export(
         self, shard: int, slots: Sequence[int], after: int
     ) -> AsyncIterator[strong_pb2.ExportSlotsResponse]:
-        """See `ShardAccess.export`."""
+        """Yield a shard's entries for `slots`; see `PassageService.ExportSlots`.
+
+        Raises:
+            KvorumError: no member completed the export.
+        """
         request = strong_pb2.ExportSlotsRequest(
             context=self._request_context, slots=slots, after_revision=after
         )
@@ -125,7 +106,11 @@ class RemoteShards:
         raise last
 
     async def fetch(self, shard: int, slots: Sequence[int], bytes_per_s: int) -> list[int | None]:
-        """See `ShardAccess.fetch`."""
+        """Have a shard's members fetch the payloads of `slots`.
+
+        Returns:
+            Per member, the number of entries whose payload is missing, or None if it failed.
+        """
         members = self._members(shard)
         request = strong_pb2.FetchSlotsRequest(
             context=self._request_context,
@@ -176,7 +161,7 @@ class _CopyProgress(NamedTuple):
 class StrongMigrator:
     """The `TierMigrator` of the strong tier."""
 
-    def __init__(self, shards: ShardAccess, groups: Groups) -> None:
+    def __init__(self, shards: RemoteShards, groups: Groups) -> None:
         self._shards = shards
         self._groups = groups
         self._progress: dict[int, _CopyProgress] = {}

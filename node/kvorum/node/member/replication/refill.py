@@ -333,7 +333,6 @@ class Refill:
         self.pending = {peer.name: 0 for peer in self._peers}
         self.skipped: set[str] = set()
         self._config = config
-        self._served_slots = served_slots
         self._driver = driver
         self._channels = channels
         self._lifecycle = lifecycle
