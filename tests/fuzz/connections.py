@@ -30,7 +30,6 @@ from kvorum.wire.frames.header import (
     TRAILER,
     Opcode,
     check_body,
-    pack_frame,
     parse_header,
 )
 from kvorum.wire.frames.lookups import pack_lookup
@@ -41,6 +40,7 @@ from tests.integration.support.settling import eventually_async
 from tests.unit.node.bulk.rig import DIGEST, MIB, TOKEN, Client, item, running, wanted
 from tests.unit.node.bulk.test_server_tls import Certificates
 from tests.unit.node.fake_node import OPAQUE, SPACE
+from tests.unit.wire.packing import pack_frame
 
 DATA = random.Random(0).randbytes(4 * MIB)
 SIZES = (1, 63, 4_000, 16_320, 70_000, 600_000, 2 * MIB + 7)

@@ -38,14 +38,7 @@ from kvorum.wire.frames.header import (
     parse_frame,
     parse_header,
 )
-from kvorum.wire.frames.lookups import (
-    BlockState,
-    LookupResult,
-    pack_found,
-    pack_lookup,
-    parse_lookup,
-    split_found,
-)
+from kvorum.wire.frames.lookups import pack_lookup, parse_lookup, split_found
 from kvorum.wire.frames.reads import (
     LEASE_MS_MAX,
     GetItem,
@@ -67,6 +60,7 @@ from kvorum.wire.frames.writes import (
     parse_put,
     parse_results,
 )
+from tests.unit.wire.packing import BlockState, LookupResult, pack_found
 
 DECLINED = object()
 MUTATIONS = 24

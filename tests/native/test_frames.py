@@ -13,11 +13,12 @@ import pytest
 
 from kvorum import native
 from kvorum.wire import frames
-from kvorum.wire.frames.header import pack_frame, parse_header
+from kvorum.wire.frames.header import parse_header
 from kvorum.wire.frames.reads import pack_read
 from kvorum.wire.frames.writes import parse_put
 from tests.fuzz import sanitized
 from tests.fuzz.frames import ITEM_FUNCTIONS, Fuzzer, run
+from tests.unit.wire.packing import pack_frame
 
 pytestmark = pytest.mark.skipif(not native.ENABLED, reason=native.DESCRIPTION)
 

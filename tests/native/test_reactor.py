@@ -17,10 +17,11 @@ from kvorum import native
 from kvorum.core.checksum import FrameSums, packed_checksums
 from kvorum.node.bulk.connections.reactor import UNSENT_HEAD_BYTES_MAX, PythonReactor
 from kvorum.node.runtime.arena import Arena
-from kvorum.wire.frames.header import Opcode, pack_frame
+from kvorum.wire.frames.header import Opcode
 from kvorum.wire.frames.session import ARENA_HEAD_BYTES
 from kvorum.wire.stream import PythonStream
 from tests.fuzz import connections
+from tests.unit.wire.packing import pack_frame
 
 MIB = 1 << 20
 DATA = random.Random(21).randbytes(8 * MIB)

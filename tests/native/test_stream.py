@@ -21,8 +21,9 @@ import trustme
 from kvorum import native
 from kvorum.core.checksum import FrameSums, packed_checksums
 from kvorum.system.tls_files import TlsMaterial
-from kvorum.wire.frames.header import Opcode, pack_frame
+from kvorum.wire.frames.header import Opcode
 from kvorum.wire.stream import PythonStream, open_stream, wait_ready
+from tests.unit.wire.packing import pack_frame
 
 DATA = memoryview(random.Random(3).randbytes(3 << 20))
 needs_native = pytest.mark.skipif(not native.ENABLED, reason=native.DESCRIPTION)

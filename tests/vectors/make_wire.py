@@ -29,10 +29,9 @@ from kvorum.wire.frames.header import (
     SUPPLY,
     TRAILER,
     Opcode,
-    pack_frame,
     parse_header,
 )
-from kvorum.wire.frames.lookups import BlockState, LookupResult, pack_found, pack_lookup
+from kvorum.wire.frames.lookups import pack_lookup
 from kvorum.wire.frames.pulls import FileRange, PullArgs, PullItem, pack_file_pull, pack_pull
 from kvorum.wire.frames.reads import (
     GetItem,
@@ -65,6 +64,7 @@ from kvorum.wire.frames.writes import (
     pack_put,
     pack_results,
 )
+from tests.unit.wire.packing import BlockState, LookupResult, pack_found, pack_frame
 
 TARGET: Final = Path(__file__).with_name("wire.json")
 EPOCH: Final = 0x0807060504030201

@@ -17,12 +17,13 @@ from kvorum.placement.cluster_file import ClusterFile
 from kvorum.placement.credentials import HOST, PEER, concealed
 from kvorum.v1 import bulk_pb2
 from kvorum.wire.frames.errors import parse_error
-from kvorum.wire.frames.header import HEADER_BYTES, Opcode, pack_frame, parse_header
+from kvorum.wire.frames.header import HEADER_BYTES, Opcode, parse_header
 from kvorum.wire.frames.session import pack_auth
 from tests.integration.hosts.fleet import is_restored, new_fleet, prompt_of, wait_found
 from tests.integration.support.prompts import TIMEOUT_S, Prompt
 from tests.integration.support.rpcs import OWN_METHODS, first_of, outcome_of, request_of, responses
 from tests.integration.support.settling import eventually
+from tests.unit.wire.packing import pack_frame
 
 pytestmark = pytest.mark.slow
 

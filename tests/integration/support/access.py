@@ -16,13 +16,14 @@ from kvorum.node.member.reporting.status_page import STATIC_ROUTES
 from kvorum.placement.cluster_file import ClusterFile
 from kvorum.v1 import bulk_pb2
 from kvorum.wire.frames.errors import parse_error
-from kvorum.wire.frames.header import HEADER_BYTES, Opcode, pack_frame, parse_header
+from kvorum.wire.frames.header import HEADER_BYTES, Opcode, parse_header
 from kvorum.wire.frames.lookups import pack_lookup
 from kvorum.wire.frames.session import pack_auth, pack_open
 from tests.integration.support.local_users import STRANGER, as_user
 from tests.integration.support.prompts import TIMEOUT_S, Prompt, load, same_kv
 from tests.integration.support.rpcs import METHODS, first_of, outcome_of, request_of, responses
 from tests.integration.support.values import TENSORS
+from tests.unit.wire.packing import pack_frame
 
 PROBES = ("/livez", "/readyz", "/safe-to-stop")
 PAGES = (*PROBES, "/metrics", "/status.json", *STATIC_ROUTES)

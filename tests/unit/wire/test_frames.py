@@ -29,17 +29,9 @@ from kvorum.wire.frames.header import (
     Header,
     Opcode,
     check_body,
-    pack_frame,
     parse_header,
 )
-from kvorum.wire.frames.lookups import (
-    BlockState,
-    LookupResult,
-    pack_found,
-    pack_lookup,
-    parse_found,
-    parse_lookup,
-)
+from kvorum.wire.frames.lookups import pack_lookup, parse_lookup
 from kvorum.wire.frames.reads import (
     GetItem,
     Part,
@@ -49,7 +41,6 @@ from kvorum.wire.frames.reads import (
     pack_verdicts,
     parse_parts,
     parse_read,
-    parse_verdicts,
 )
 from kvorum.wire.frames.session import (
     Auth,
@@ -77,6 +68,14 @@ from kvorum.wire.frames.writes import (
     pack_results,
     parse_put,
     parse_results,
+)
+from tests.unit.wire.packing import (
+    BlockState,
+    LookupResult,
+    pack_found,
+    pack_frame,
+    parse_found,
+    parse_verdicts,
 )
 
 KEYS = st.binary(min_size=64, max_size=64)

@@ -13,9 +13,9 @@ import pytest
 from kvorum.wire.frames.calls import parse_call
 from kvorum.wire.frames.errors import parse_error
 from kvorum.wire.frames.header import HEADER_BYTES, Flag, Header, Opcode, check_body, parse_header
-from kvorum.wire.frames.lookups import parse_found, parse_lookup
+from kvorum.wire.frames.lookups import parse_lookup
 from kvorum.wire.frames.pulls import parse_file_pull, parse_pull
-from kvorum.wire.frames.reads import parse_parts, parse_read, parse_verdicts
+from kvorum.wire.frames.reads import parse_parts, parse_read
 from kvorum.wire.frames.session import (
     parse_auth,
     parse_open,
@@ -25,6 +25,7 @@ from kvorum.wire.frames.session import (
 )
 from kvorum.wire.frames.tallies import parse_tally
 from kvorum.wire.frames.writes import parse_put, parse_results
+from tests.unit.wire.packing import parse_found, parse_verdicts
 
 FOLDER = Path(__file__).parents[2] / "vectors"
 VECTORS: list[dict[str, Any]] = json.loads((FOLDER / "wire.json").read_text(encoding="utf-8"))

@@ -24,10 +24,10 @@ from kvorum.system import huge_pages
 from kvorum.wire.connections import shared_memory
 from kvorum.wire.connections.shared_memory import SharedMemory
 from kvorum.wire.frames.header import DESCRIBE, LAST, LOCATE, REPLY
-from kvorum.wire.frames.lookups import BlockState, LookupResult, pack_found
 from kvorum.wire.frames.session import ARENA_HEAD_BYTES, AuthResult
 from kvorum.wire.frames.shm_locations import Locations, pack_places
 from tests.unit.wire.connections.peer import Peer, scripted_connection, send_lookup, timeouts
+from tests.unit.wire.packing import BlockState, LookupResult, pack_found
 
 SIZE = 300_000
 OFFSETS = (4_096, 512_000, 812_000)

@@ -35,10 +35,9 @@ from kvorum.wire.frames.header import (
     Header,
     Opcode,
     check_body,
-    pack_frame,
     parse_header,
 )
-from kvorum.wire.frames.lookups import LookupResult, pack_lookup, parse_found
+from kvorum.wire.frames.lookups import pack_lookup
 from kvorum.wire.frames.reads import GetItem, Part, Parts, pack_read, parse_parts
 from kvorum.wire.frames.session import (
     ARENA_HEAD_BYTES,
@@ -49,6 +48,7 @@ from kvorum.wire.frames.session import (
 )
 from kvorum.wire.frames.writes import IF_ABSENT, PutItem, PutResult, pack_put, parse_results
 from tests.unit.node.fake_node import OPAQUE, ROOT, SPACE, FakeNode, fake_node
+from tests.unit.wire.packing import LookupResult, pack_frame, parse_found
 
 ResultT = TypeVar("ResultT")
 

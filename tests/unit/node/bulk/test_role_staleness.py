@@ -8,8 +8,9 @@ from __future__ import annotations
 import pytest
 
 from kvorum.wire.frames.header import DESCRIBE, Opcode
-from kvorum.wire.frames.lookups import pack_lookup, parse_found
+from kvorum.wire.frames.lookups import pack_lookup
 from tests.unit.node.bulk.rig import Client, running
+from tests.unit.wire.packing import parse_found
 
 
 def staleness_ms(client: Client) -> int:

@@ -15,9 +15,10 @@ import pytest
 import trustme
 
 from kvorum.core.errors import ChecksumError, InvalidArgumentError
-from kvorum.wire.frames.header import Opcode, pack_frame
+from kvorum.wire.frames.header import Opcode
 from tests.integration.support.settling import eventually_async
 from tests.unit.node.bulk.rig import MIB, TIMEOUT_S, Client, Rig, item, refused, running, wanted
+from tests.unit.wire.packing import pack_frame
 
 DATA = random.Random(12).randbytes(6 * MIB)
 

@@ -8,11 +8,12 @@ from typing import NamedTuple
 
 from kvorum.node.engine.events.blocks import Delete
 from kvorum.wire.frames.header import DESCRIBE, LOCATE, Opcode
-from kvorum.wire.frames.lookups import LookupResult, pack_lookup, parse_found
+from kvorum.wire.frames.lookups import pack_lookup
 from kvorum.wire.frames.shm_locations import parse_places
 from kvorum.wire.frames.writes import PutItem
 from tests.unit.node.bulk.rig import MIB, Client, Rig, item, map_arena, map_file, running
 from tests.unit.node.fake_node import OPAQUE, SPACE
+from tests.unit.wire.packing import LookupResult, parse_found
 
 
 class Known(NamedTuple):

@@ -15,11 +15,12 @@ from kvorum.node.engine.events.base import NamespaceId, NamespaceRecord, Policy
 from kvorum.node.engine.events.blocks import ApplyNamespace, Pin
 from kvorum.node.runtime.arena import Arena
 from kvorum.system.free_memory import FreeMemory
-from kvorum.wire.frames.header import Opcode, pack_frame
+from kvorum.wire.frames.header import Opcode
 from kvorum.wire.frames.writes import IF_ABSENT, pack_put
 from tests.integration.support.settling import eventually_async
 from tests.unit.node.bulk.rig import MIB, item, map_arena, refused, running, wanted
 from tests.unit.node.fake_node import OPAQUE, SPACE
+from tests.unit.wire.packing import pack_frame
 
 MEMORY = 4 * MIB
 BLOCK_BYTES = 100_000

@@ -23,17 +23,10 @@ from kvorum.core.checksum import crc32c
 from kvorum.wire.connections.connection import Connection
 from kvorum.wire.connections.endpoints import Endpoint
 from kvorum.wire.connections.stream import SocketStream, Timeouts
-from kvorum.wire.frames.header import (
-    HEADER_BYTES,
-    LAST,
-    REPLY,
-    Header,
-    check_body,
-    pack_frame,
-    parse_header,
-)
+from kvorum.wire.frames.header import HEADER_BYTES, LAST, REPLY, Header, check_body, parse_header
 from kvorum.wire.frames.reads import GetItem, Part, Parts, pack_parts
 from kvorum.wire.stream import open_stream
+from tests.unit.wire.packing import pack_frame
 
 NODE: Final = "peer-a-0"
 INCARNATION: Final = 7

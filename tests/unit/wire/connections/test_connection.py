@@ -42,10 +42,8 @@ from kvorum.wire.frames.header import (
     NODE_FEATURES,
     REPLY,
     Opcode,
-    pack_frame,
     parse_header,
 )
-from kvorum.wire.frames.lookups import BlockState, LookupResult, pack_found
 from kvorum.wire.frames.reads import Part, Parts
 from kvorum.wire.frames.session import (
     ARENA_HEAD_BYTES,
@@ -64,6 +62,7 @@ from tests.unit.wire.connections.peer import (
     send_lookup,
     timeouts,
 )
+from tests.unit.wire.packing import BlockState, LookupResult, pack_found, pack_frame
 
 KEYS = (bytes(64), bytes([1]) * 64)
 FOUND = LookupResult(2, 1_000, 5, [BlockState(0, 0, 1, 10, 3), BlockState(1, 0, 0, 0, 0)])

@@ -27,10 +27,10 @@ from kvorum.wire.connections.endpoints import Endpoint
 from kvorum.wire.connections.pool import ConnectionPool
 from kvorum.wire.frames.errors import pack_error
 from kvorum.wire.frames.header import FATAL, LAST, NODE_FEATURES, REPLY, SUPPLY, Opcode
-from kvorum.wire.frames.lookups import LookupResult, pack_found
 from kvorum.wire.frames.session import ViewLease, pack_welcome, parse_auth, parse_release
 from tests.unit.wire.connections.peer import DIGEST, NODE, Peer, send_lookup, timeouts
 from tests.unit.wire.connections.test_connection import welcome
+from tests.unit.wire.packing import LookupResult, pack_found
 
 TOKEN = b"t" * 32
 CONNECTIONS_MAX = 3

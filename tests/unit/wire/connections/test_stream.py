@@ -20,9 +20,10 @@ from kvorum.core.checksum import FrameSums, packed_checksums
 from kvorum.core.errors import DeadlineError, UnavailableError
 from kvorum.wire.connections.endpoints import Endpoint, connect
 from kvorum.wire.connections.stream import SocketStream, Timeouts
-from kvorum.wire.frames.header import HEADER_BYTES, Opcode, pack_frame
+from kvorum.wire.frames.header import HEADER_BYTES, Opcode
 from kvorum.wire.stream import open_stream
 from tests.unit.wire.connections.peer import timeouts
+from tests.unit.wire.packing import pack_frame
 
 BODY = b"answer"
 HEAD = pack_frame(Opcode.PING, 1, BODY)[:HEADER_BYTES]

@@ -166,34 +166,6 @@ class Header(NamedTuple):
     body_crc32c: int
 
 
-def pack_frame(  # noqa: PLR0913  # the header's fields
-    opcode: int,
-    request_id: int,
-    body: Octets = b"",
-    *,
-    flags: int = 0,
-    epoch: int = 0,
-    incarnation: int = 0,
-    handle: int = 0,
-    count: int = 0,
-    deadline_ms: int = 0,
-    payload_bytes: int = 0,
-) -> bytes:
-    """Return header and body of a frame, to be sent before its payload; see `Header`."""
-    return pack_plain(
-        opcode,
-        flags,
-        request_id,
-        epoch,
-        incarnation,
-        handle,
-        count,
-        deadline_ms,
-        payload_bytes,
-        body,
-    )
-
-
 @accelerated()
 def pack_plain(  # noqa: PLR0913, PLR0917  # the header's fields
     opcode: int,
@@ -207,7 +179,7 @@ def pack_plain(  # noqa: PLR0913, PLR0917  # the header's fields
     payload_bytes: int,
     body: Octets,
 ) -> bytes:
-    """Like `pack_frame`, with positional arguments for hot paths."""
+    """Return header and body of a frame, to be sent before its payload; see `Header`."""
     head = _HEAD.pack(
         MAGIC,
         VERSION,

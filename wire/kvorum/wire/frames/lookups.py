@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Sequence
-from typing import Final, NamedTuple
+from typing import Final
 
 from kvorum.core import limits
-from kvorum.core.lookups.block_states import STATE, STATE_BYTES
+from kvorum.core.lookups.block_states import STATE_BYTES
 from kvorum.core.lookups.lookup_mode import LookupMode
 from kvorum.core.validation import check_number, check_range
 from kvorum.native import accelerated
@@ -24,7 +24,7 @@ from kvorum.wire.frames.header import (
 from kvorum.wire.frames.reads import LEASE_MS_MAX
 
 FOUND: Final = struct.Struct("<IIQ")
-"""The start of a response: the first three fields of `LookupResult`."""
+"""The start of a response: the first three values of `split_found`."""
 MODE_FLAGS: Final = {
     **{mode: mode << MODE_SHIFT for mode in LookupMode},
     LookupMode.RELEASE: LookupMode.PEEK << MODE_SHIFT | UNLEASE,
@@ -32,34 +32,6 @@ MODE_FLAGS: Final = {
 """The header flags of each mode. `MODE` has room for four, so `RELEASE` has a flag of its own."""
 
 _LOOKUP: Final = struct.Struct("<II")
-
-
-class BlockState(NamedTuple):
-    """Whether and how a block is present; numbers equal `kvorum.v1.BlockState`."""
-
-    miss: int
-    shard: int
-    parts: int
-    size_bytes: int
-    group: int
-
-
-class LookupResult(NamedTuple):
-    """A LOOKUP response.
-
-    Attributes:
-        present: length of the gap-free prefix, in blocks.
-        lease_ms: lease duration for all present blocks, from the response on; 0 for none.
-        lease_expires_unix_ms: the lease's end, by the node's clock.
-        states: every block's state if the request had DESCRIBE, otherwise empty.
-        places: input for `parse_places` if the request had LOCATE and locations are available.
-    """
-
-    present: int
-    lease_ms: int
-    lease_expires_unix_ms: int
-    states: list[BlockState]
-    places: bytes = b""
 
 
 @accelerated()
@@ -89,7 +61,12 @@ def parse_lookup(header: Header, body: Octets) -> tuple[tuple[bytes, ...], int]:
 
 @accelerated()
 def split_found(header: Header, body: Octets) -> tuple[int, int, int, bytes, bytes]:
-    """Return the fields of `LookupResult` from a LOOKUP response, with the states still packed.
+    """Parse a LOOKUP response.
+
+    Returns:
+        The length of the gap-free prefix, in blocks. The lease of those blocks in milliseconds from
+        the response on, or 0, and its end by the node's clock. Each block's packed `STATE`, if the
+        request had DESCRIBE. The input for `parse_places`, if it had LOCATE and there are any.
 
     Raises:
         InvalidArgumentError: wrong length, or more blocks present than described.
@@ -101,16 +78,3 @@ def split_found(header: Header, body: Octets) -> tuple[int, int, int, bytes, byt
     present, lease_ms, expires = FOUND.unpack_from(body)
     check_range(present, 0, count or limits.LOOKUP_BLOCKS_MAX, "present_blocks")
     return present, lease_ms, expires, bytes(body[FOUND.size : end]), places
-
-
-def pack_found(found: LookupResult) -> bytes:
-    """Pack a LOOKUP response; with states, the frame needs DESCRIBE and `count`."""
-    head = FOUND.pack(found.present, found.lease_ms, found.lease_expires_unix_ms)
-    return b"".join([head, *[STATE.pack(*state) for state in found.states]])
-
-
-def parse_found(header: Header, body: Octets) -> LookupResult:
-    """Parse a LOOKUP response; raises as `split_found` does."""
-    present, lease_ms, expires, packed, places = split_found(header, body)
-    states = [BlockState(*state) for state in STATE.iter_unpack(packed)]
-    return LookupResult(present, lease_ms, expires, states, places)

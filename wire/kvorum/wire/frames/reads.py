@@ -185,16 +185,6 @@ def pack_verdicts(dropped: Sequence[bool]) -> bytes:
     return bytes(dropped)
 
 
-def parse_verdicts(header: Header, body: Octets) -> list[bool]:
-    """Parse a REPORT response.
-
-    Raises:
-        InvalidArgumentError: wrong length.
-    """
-    check_length(body, header.count)
-    return [bool(octet) for octet in body]
-
-
 def _refuse(items: Sequence[GetItem]) -> None:
     for index, item in enumerate(items):
         field = f"items[{index}]"

@@ -23,7 +23,7 @@ from kvorum.core.errors import (
 )
 from kvorum.core.lookups.miss_reason import MissReason
 from kvorum.wire.frames.errors import pack_error
-from kvorum.wire.frames.header import FATAL, LAST, REPLY, Opcode, pack_frame
+from kvorum.wire.frames.header import FATAL, LAST, REPLY, Opcode
 from kvorum.wire.frames.reads import GetItem, Part, pack_verdicts, parse_read
 from tests.unit.wire.connections.peer import (
     INCARNATION,
@@ -37,6 +37,7 @@ from tests.unit.wire.connections.peer import (
     scripted_connection,
     timeouts,
 )
+from tests.unit.wire.packing import pack_frame
 
 Script = Callable[[Peer], None]
 

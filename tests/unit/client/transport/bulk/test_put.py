@@ -18,7 +18,7 @@ from kvorum.core.errors import ChecksumError, InternalError, InvalidArgumentErro
 from kvorum.system import memfd
 from kvorum.wire.connections.shared_memory import StagingArea
 from kvorum.wire.frames.errors import pack_error
-from kvorum.wire.frames.header import LAST, REPLY, TRAILER, Opcode, pack_frame
+from kvorum.wire.frames.header import LAST, REPLY, TRAILER, Opcode
 from kvorum.wire.frames.writes import (
     IF_ABSENT,
     REFUSED,
@@ -29,6 +29,7 @@ from kvorum.wire.frames.writes import (
     with_store_bytes,
 )
 from tests.unit.wire.connections.peer import Peer, scripted_connection, timeouts
+from tests.unit.wire.packing import pack_frame
 
 STORED = PutResult(1, None, 1, 5, ("a",), 2)
 

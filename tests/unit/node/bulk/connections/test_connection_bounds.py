@@ -14,12 +14,13 @@ import pytest
 from kvorum.core.errors import DeadlineError, InvalidArgumentError, OverloadedError
 from kvorum.node.bulk.connections.deliveries import UNDELIVERED_BYTES_MAX
 from kvorum.node.bulk.server import UNSENT_BYTES_MAX
-from kvorum.wire.frames.header import DESCRIBE, LAST, Opcode, pack_frame
+from kvorum.wire.frames.header import DESCRIBE, LAST, Opcode
 from kvorum.wire.frames.lookups import pack_lookup
 from kvorum.wire.frames.reads import pack_read
 from kvorum.wire.frames.writes import PutItem, pack_put
 from tests.integration.support.settling import eventually_async
 from tests.unit.node.bulk.rig import MIB, Client, item, running, wanted
+from tests.unit.wire.packing import pack_frame
 
 DATA = random.Random(10).randbytes(4 * MIB)
 

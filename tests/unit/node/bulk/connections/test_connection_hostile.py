@@ -26,7 +26,7 @@ from kvorum.core.errors import (
     UnauthenticatedError,
 )
 from kvorum.node.bulk.role import epoch_of
-from kvorum.wire.frames.header import REPLY, Opcode, pack_frame
+from kvorum.wire.frames.header import REPLY, Opcode
 from kvorum.wire.frames.lookups import pack_lookup
 from kvorum.wire.frames.reads import pack_read
 from kvorum.wire.frames.session import pack_auth, pack_open
@@ -34,6 +34,7 @@ from kvorum.wire.frames.writes import pack_put
 from tests.integration.support.settling import eventually_async
 from tests.unit.node.bulk.rig import DIGEST, TOKEN, Client, Rig, item, running, wanted
 from tests.unit.node.fake_node import OPAQUE
+from tests.unit.wire.packing import pack_frame
 
 HEADER = pack_frame(Opcode.AUTH, 1, pack_auth(TOKEN))
 

@@ -16,9 +16,10 @@ from kvorum.node.engine.events.blocks import BeginReadBatch, ReadBatch
 from kvorum.node.engine.events.tiers import Cold
 from kvorum.node.runtime.driver import Driver
 from kvorum.wire.frames.header import Opcode
-from kvorum.wire.frames.reads import GetItem, Part, pack_read, parse_verdicts
+from kvorum.wire.frames.reads import GetItem, Part, pack_read
 from tests.unit.node.bulk.rig import MIB, Client, Rig, item, running, wanted
 from tests.unit.node.fake_node import SPACE
+from tests.unit.wire.packing import parse_verdicts
 
 DATA = random.Random(11).randbytes(4 * MIB)
 

@@ -20,11 +20,12 @@ from kvorum.core.errors import (
 from kvorum.node.bulk.limits import ByteLimit
 from kvorum.node.bulk.requests.staging import enlarged_size
 from kvorum.system import cgroups
-from kvorum.wire.frames.header import MULTIPLE, Opcode, pack_frame
+from kvorum.wire.frames.header import MULTIPLE, Opcode
 from kvorum.wire.frames.session import pack_stage, parse_stage
 from kvorum.wire.frames.writes import PutItem, PutResult, pack_put, parse_results
 from tests.integration.support.settling import eventually_async
 from tests.unit.node.bulk.rig import MIB, Client, item, map_file, refused, running, wanted
+from tests.unit.wire.packing import pack_frame
 
 DATA = random.Random(9).randbytes(6 * MIB)
 
