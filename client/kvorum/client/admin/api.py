@@ -14,7 +14,7 @@ from kvorum.client.admin.backups import Backups
 from kvorum.client.admin.billing import Billing
 from kvorum.client.admin.credentials import Credentials
 from kvorum.client.admin.edges import Edges
-from kvorum.client.admin.failover import FailoverCaller, RequestT, ResponseT
+from kvorum.client.admin.failover import CONTROL_SHARD, FailoverCaller, RequestT, ResponseT
 from kvorum.client.admin.hosts import HostInfo, drain_host, host_health, list_hosts
 from kvorum.client.admin.models import ModelInfo, model_info, model_reports
 from kvorum.client.admin.policies import Policies
@@ -136,12 +136,13 @@ class AsyncAdmin:
             token_file=token.absolute() if isinstance(token, Path) else None,
         )
         self._failover = FailoverCaller(self._rpc, self._discovery, self._timeout_s)
-        self.backups = Backups(self._rpc, self._discovery, self._failover)
-        self.billing = Billing(self._failover)
-        self.shards = Shards(self._failover, self._discovery)
-        self.credentials = Credentials(self._failover)
+        self._control = FailoverCaller(self._rpc, self._discovery, self._timeout_s, CONTROL_SHARD)
+        self.backups = Backups(self._rpc, self._discovery, self._control)
+        self.billing = Billing(self._control)
+        self.shards = Shards(self._control, self._discovery)
+        self.credentials = Credentials(self._control)
         self.load = LoadReports(self._rpc, self._discovery)
-        self.policies = Policies(self._failover)
+        self.policies = Policies(self._control)
         self.tuning = ClusterTuning(self.policies)
         self.edges = Edges(self._rpc, self._discovery, self.policies, self._timeout_s)
 
@@ -269,7 +270,7 @@ class AsyncAdmin:
             The nodes that have not confirmed it. The removal holds if none has any `lease_left_s`.
         """
         request = namespace_pb2.ConfirmRemovalRequest(name=name, tenant=tenant)
-        return await wait_removed(self._failover, request, self._timeout_s, members=members)
+        return await wait_removed(self._control, request, self._timeout_s, members=members)
 
     async def quotas(self) -> dict[str, int]:
         """Return the per-node quota in bytes of each tenant that has one. Operator only."""

@@ -36,9 +36,7 @@ class Backups:
         """Return the current catalog, or `member`'s own copy, which needs no quorum."""
         request = backup_pb2.ExportCatalogRequest(context=self._context, local=member is not None)
         if member is None:
-            response = await self._failover.call(
-                lambda link: link.backups.ExportCatalog, request, shard=0
-            )
+            response = await self._failover.call(lambda link: link.backups.ExportCatalog, request)
         else:
             method = self._rpc.link(member).backups.ExportCatalog
             response = await self._rpc.unary_untracked(member.name, method, request, CALL_S_MAX)
@@ -59,7 +57,7 @@ class Backups:
 
     async def import_control(self, request: backup_pb2.ImportControlRequest) -> None:
         """Add a part of a backup's control state. Safe to retry."""
-        await self._failover.call(lambda link: link.backups.ImportControl, request, shard=0)
+        await self._failover.call(lambda link: link.backups.ImportControl, request)
 
     async def create_namespace(self, namespace: namespace_pb2.Namespace) -> None:
         """Create a namespace for its tenant. Safe to retry."""
@@ -69,9 +67,7 @@ class Backups:
     async def import_hosts(self, names: Sequence[str], lease_ms: int) -> Sequence[str]:
         """Record a lost cluster's host nodes; return those that have not joined. Safe to retry."""
         request = backup_pb2.ImportHostsRequest(hosts=names, lease_ms=lease_ms)
-        response = await self._failover.call(
-            lambda link: link.backups.ImportHosts, request, shard=0
-        )
+        response = await self._failover.call(lambda link: link.backups.ImportHosts, request)
         return response.absent
 
     async def export_page(

@@ -6,7 +6,7 @@ import datetime as dt
 from dataclasses import dataclass
 from decimal import Decimal
 
-from kvorum.client.admin.failover import CONTROL_SHARD, FailoverCaller
+from kvorum.client.admin.failover import FailoverCaller
 from kvorum.core import limits
 from kvorum.core.errors import InvalidArgumentError, ProtocolVersionError
 from kvorum.core.extras import KeyExtras, check_extras
@@ -65,9 +65,7 @@ class Billing:
         )
         rows: list[DailyUsage] = []
         while True:
-            page = await self._failover.call(
-                lambda link: link.usage.GetUsage, request, shard=CONTROL_SHARD
-            )
+            page = await self._failover.call(lambda link: link.usage.GetUsage, request)
             rows += map(_daily_usage, page.rows)
             if not page.next_page_token:
                 return rows
@@ -76,7 +74,7 @@ class Billing:
     async def prices(self) -> dict[tuple[str, str], PriceList]:
         """Return the price lists by tenant and namespace, where "" stands for all."""
         response = await self._failover.call(
-            lambda link: link.usage.ListPrices, usage_pb2.ListPricesRequest(), shard=CONTROL_SHARD
+            lambda link: link.usage.ListPrices, usage_pb2.ListPricesRequest()
         )
         return {(one.tenant, one.namespace): from_message(one.prices) for one in response.lists}
 
@@ -85,17 +83,13 @@ class Billing:
     ) -> bool:
         """Set the prices of later usage, or remove them; return whether the list existed."""
         request = usage_pb2.SetPricesRequest(scoped=to_message(tenant, namespace, prices))
-        response = await self._failover.call(
-            lambda link: link.usage.SetPrices, request, shard=CONTROL_SHARD
-        )
+        response = await self._failover.call(lambda link: link.usage.SetPrices, request)
         return response.existed
 
     async def hot_prefixes(self) -> list[HotPrefix]:
         """Return the hot pool."""
         request = usage_pb2.ListHotPrefixesRequest()
-        response = await self._failover.call(
-            lambda link: link.usage.ListHotPrefixes, request, shard=CONTROL_SHARD
-        )
+        response = await self._failover.call(lambda link: link.usage.ListHotPrefixes, request)
         return [HotPrefix(p.tenant, p.namespace, p.name, p.tokens) for p in response.prefixes]
 
     async def add_hot_prefix(
@@ -158,9 +152,7 @@ class Billing:
     async def _set_hot_prefix(
         self, request: usage_pb2.SetHotPrefixRequest
     ) -> usage_pb2.SetHotPrefixResponse:
-        return await self._failover.call(
-            lambda link: link.usage.SetHotPrefix, request, shard=CONTROL_SHARD
-        )
+        return await self._failover.call(lambda link: link.usage.SetHotPrefix, request)
 
 
 def _daily_usage(row: usage_pb2.DailyUsage) -> DailyUsage:

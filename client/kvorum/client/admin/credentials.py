@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
-from kvorum.client.admin.failover import CONTROL_SHARD, FailoverCaller
+from kvorum.client.admin.failover import FailoverCaller
 from kvorum.client.ops.calls import check_seconds
 from kvorum.core import limits
 from kvorum.core.errors import InvalidArgumentError
@@ -100,7 +100,6 @@ class Credentials:
         return await self._failover.call(
             lambda link: link.membership.ListCredentials,
             membership_pb2.ListCredentialsRequest(with_host=True),
-            shard=CONTROL_SHARD,
         )
 
     async def _change(
@@ -131,7 +130,6 @@ class Credentials:
                 credential=wanted, delete_namespaces=delete_namespaces
             ),
             writes=True,
-            shard=CONTROL_SHARD,
         )
         return tuple(response.behind)
 

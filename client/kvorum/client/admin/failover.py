@@ -24,22 +24,23 @@ Method: TypeAlias = "Callable[[NodeStubs], grpc.aio.UnaryUnaryMultiCallable[Requ
 
 
 class FailoverCaller:
-    """Sends a request that any node can serve to the nodes in random order."""
+    """Sends a request that any node can serve to the nodes in random order.
 
-    def __init__(self, rpc: RpcClient, discovery: MapDiscovery, timeout_s: float) -> None:
+    With a `shard`, it uses only that shard's members.
+    """
+
+    def __init__(
+        self, rpc: RpcClient, discovery: MapDiscovery, timeout_s: float, shard: int | None = None
+    ) -> None:
         self._rpc = rpc
         self._discovery = discovery
         self._timeout_s = timeout_s
+        self._shard = shard
 
     async def call(
-        self,
-        method: Method[RequestT, ResponseT],
-        request: RequestT,
-        *,
-        writes: bool = False,
-        shard: int | None = None,
+        self, method: Method[RequestT, ResponseT], request: RequestT, *, writes: bool = False
     ) -> ResponseT:
-        """Fill in the request's context and try the nodes, of `shard` only if given.
+        """Fill in the request's context and try the nodes.
 
         With `writes`, fails over only if the request certainly had no effect, and otherwise raises
         `OutcomeUnknownError`.
@@ -47,7 +48,7 @@ class FailoverCaller:
         deadline = time.monotonic() + self._timeout_s
         cluster_map, digest = await self._discovery.current(None)
         request.context.CopyFrom(request_context(digest))
-        members = [one for one in cluster_map.members if shard in (None, one.shard)]
+        members = [one for one in cluster_map.members if self._shard in (None, one.shard)]
         random.shuffle(members)  # spreads load
         owners = cluster_map.slots.counts()
         members.sort(key=lambda one: one.shard not in owners)  # the others may not be serving

@@ -8,7 +8,7 @@ import time
 from dataclasses import dataclass
 from typing import Final
 
-from kvorum.client.admin.failover import CONTROL_SHARD, FailoverCaller
+from kvorum.client.admin.failover import FailoverCaller
 from kvorum.core.errors import KvorumError
 from kvorum.v1 import namespace_pb2
 
@@ -63,9 +63,7 @@ async def _lease_ends_s(
     failover: FailoverCaller, request: namespace_pb2.ConfirmRemovalRequest
 ) -> dict[tuple[str, str], float]:
     """Return when each unconfirmed node stops serving, by its name and role."""
-    response = await failover.call(
-        lambda link: link.namespaces.ConfirmRemoval, request, shard=CONTROL_SHARD
-    )
+    response = await failover.call(lambda link: link.namespaces.ConfirmRemoval, request)
     now_s = time.monotonic()
     ends_s = {}
     for node in response.nodes:

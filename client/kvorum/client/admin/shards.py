@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
-from kvorum.client.admin.failover import CONTROL_SHARD, FailoverCaller
+from kvorum.client.admin.failover import FailoverCaller
 from kvorum.client.cluster.discovery import MapDiscovery
 from kvorum.core.pacing.rate_limiter import UNLIMITED_BYTES_PER_S
 from kvorum.core.validation import check_range
@@ -140,14 +140,14 @@ class Shards:
             fence=fence or 0,
         )
         response = await self._call.call(
-            lambda link: link.shards.Rebalance, request, writes=not dry_run, shard=CONTROL_SHARD
+            lambda link: link.shards.Rebalance, request, writes=not dry_run
         )
         return [PlannedMove(one.source, one.target, one.slots) for one in response.moves]
 
     async def moves(self) -> Moves:
         """Return the progress of the latest plan."""
         response = await self._call.call(
-            lambda link: link.shards.GetMoves, shard_pb2.GetMovesRequest(), shard=CONTROL_SHARD
+            lambda link: link.shards.GetMoves, shard_pb2.GetMovesRequest()
         )
         return Moves(
             response.slots,
@@ -174,7 +174,6 @@ class Shards:
         response = await self._call.call(
             lambda link: link.membership.RetireShard,
             membership_pb2.RetireShardRequest(shard=shard, fence=fence or 0),
-            shard=CONTROL_SHARD,
         )
         return tuple(response.members)
 
@@ -182,7 +181,7 @@ class Shards:
         """Set the bandwidth limit for all copies together. Safe to retry."""
         check_range(bytes_per_s, 1, UNLIMITED_BYTES_PER_S, "bytes_per_s")
         request = shard_pb2.ThrottleMovesRequest(bytes_per_s=bytes_per_s)
-        await self._call.call(lambda link: link.shards.ThrottleMoves, request, shard=CONTROL_SHARD)
+        await self._call.call(lambda link: link.shards.ThrottleMoves, request)
 
     async def cancel(self, batches: Sequence[int] = (), *, fence: int | None = None) -> int:
         """Cancel batches that have not switched owner, by default all; return how many.
@@ -190,7 +189,5 @@ class Shards:
         Safe to retry.
         """
         request = shard_pb2.CancelMovesRequest(batches=batches, fence=fence or 0)
-        response = await self._call.call(
-            lambda link: link.shards.CancelMoves, request, shard=CONTROL_SHARD
-        )
+        response = await self._call.call(lambda link: link.shards.CancelMoves, request)
         return response.batches
