@@ -764,14 +764,14 @@ class TestCosts:
         return counts
 
     def test_a_remote_hit_makes_no_grpc_call(self, start, monkeypatch):
-        reader, sent, call = stored_elsewhere(start, PROMPT), set(), RpcClient._call
+        reader, sent, call = stored_elsewhere(start, PROMPT), set(), RpcClient.unary_untracked
 
         def record(rpc, node, method, request, *args, **options):
             sent.add(type(request))
             return call(rpc, node, method, request, *args, **options)
 
         reader.serve(tokens(BLOCK + 1, "connects the worker"))
-        monkeypatch.setattr(RpcClient, "_call", record)
+        monkeypatch.setattr(RpcClient, "unary_untracked", record)
         assert reader.serve(PROMPT + tokens(BLOCK, "more")) == STORED
         assert not sent & {
             cache_pb2.LookupRequest,

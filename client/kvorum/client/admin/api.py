@@ -14,7 +14,7 @@ from kvorum.client.admin.backups import Backups
 from kvorum.client.admin.billing import Billing
 from kvorum.client.admin.credentials import Credentials
 from kvorum.client.admin.edges import Edges
-from kvorum.client.admin.failover import CONTROL_SHARD, FailoverCaller, RequestT, ResponseT
+from kvorum.client.admin.failover import CONTROL_SHARD, FailoverCaller, RequestT
 from kvorum.client.admin.hosts import HostInfo, drain_host, host_health, list_hosts
 from kvorum.client.admin.models import ModelInfo, model_info, model_reports
 from kvorum.client.admin.policies import Policies
@@ -31,7 +31,7 @@ from kvorum.client.config.settings import ClientSettings, Tls, call_metadata
 from kvorum.client.monitoring.stats import ClientStats
 from kvorum.client.ops import calls
 from kvorum.client.transport.health import HealthTracker
-from kvorum.client.transport.rpc import ChannelPool, RpcClient
+from kvorum.client.transport.rpc import ChannelPool, ResponseT, RpcClient
 from kvorum.client.types.topology import NodeStatus
 from kvorum.core import error_fields
 from kvorum.core.errors import InvalidArgumentError, UnavailableError

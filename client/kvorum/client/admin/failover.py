@@ -4,23 +4,16 @@ from __future__ import annotations
 
 import random
 import time
-from collections.abc import Callable
-from typing import Any, Final, TypeAlias, TypeVar
-
-import grpc.aio
-from google.protobuf.message import Message
+from typing import Any, Final, TypeVar
 
 from kvorum.client.cluster.discovery import MapDiscovery
 from kvorum.client.transport.errors import grpc_write_error
-from kvorum.client.transport.rpc import NodeStubs, RpcClient
+from kvorum.client.transport.rpc import Method, ResponseT, RpcClient
 from kvorum.core.errors import KvorumError, UnavailableError
 from kvorum.v1.context import request_context
 
 CONTROL_SHARD: Final = 0
 RequestT = TypeVar("RequestT", bound=Any)
-ResponseT = TypeVar("ResponseT", bound=Message)
-Method: TypeAlias = "Callable[[NodeStubs], grpc.aio.UnaryUnaryMultiCallable[RequestT, ResponseT]]"
-"""Selects a method from a node's stubs."""
 
 
 class FailoverCaller:

@@ -4,10 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass
-from functools import partial
 from typing import Final
 
-from kvorum.client.cluster.attempts import successes
+from kvorum.client.cluster.attempts import attempts_at, successes
 from kvorum.client.cluster.checks import NodeHealth, node_health
 from kvorum.client.cluster.discovery import MapDiscovery
 from kvorum.client.transport.rpc import RpcClient
@@ -50,12 +49,8 @@ async def list_hosts(rpc: RpcClient, discovery: MapDiscovery, timeout_s: float) 
     """Merge the lists of the control group's members, of which one may have just started."""
     cluster_map, digest = await discovery.current(None)
     request = host_pb2.ListHostsRequest(context=request_context(digest))
-
-    async def call(member: Member) -> host_pb2.ListHostsResponse:
-        method = rpc.link(member).directory.ListHosts
-        return await rpc.unary_untracked(member.name, method, request, timeout_s)
-
-    calls = [partial(call, member) for member in cluster_map.shard_members(_CONTROL_SHARD)]
+    members = cluster_map.shard_members(_CONTROL_SHARD)
+    calls = attempts_at(rpc, members, lambda link: link.directory.ListHosts, request, timeout_s)
     states = [state for response in await successes(calls, _GRACE_S) for state in response.hosts]
     states.sort(key=lambda state: (state.is_up, -state.silent_ms))
     latest = {state.report.host.name: state for state in states}
@@ -71,12 +66,8 @@ async def drain_host(
         context=request_context(digest), name=name, timeout_ms=round(wait_s * 1000)
     )
     call_s = (wait_s or CALL_S_MAX) + timeout_s
-
-    async def call(member: Member) -> host_pb2.DrainHostResponse:
-        method = rpc.link(member).directory.DrainHost
-        return await rpc.unary_untracked(member.name, method, request, call_s)
-
-    calls = [partial(call, member) for member in cluster_map.shard_members(_CONTROL_SHARD)]
+    members = cluster_map.shard_members(_CONTROL_SHARD)
+    calls = attempts_at(rpc, members, lambda link: link.directory.DrainHost, request, call_s)
     return min(response.drain.unwritten_blocks for response in await successes(calls, _GRACE_S))
 
 

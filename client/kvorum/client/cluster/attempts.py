@@ -3,17 +3,36 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from functools import partial
 from typing import TypeAlias, TypeVar
 
+from kvorum.client.transport.rpc import Method, RequestT, ResponseT, RpcClient
 from kvorum.core.errors import (
     KvorumError,
     UnavailableError,
 )
+from kvorum.placement.topology import Member
 
 T = TypeVar("T")
 
 Attempt: TypeAlias = "Callable[[], Awaitable[T]]"
+
+
+def attempts_at(
+    rpc: RpcClient,
+    members: Iterable[Member],
+    method: Method[RequestT, ResponseT],
+    request: RequestT,
+    timeout_s: float,
+) -> list[Attempt[ResponseT]]:
+    """Return a call to each of `members`. None affects the node's health."""
+
+    async def call(member: Member) -> ResponseT:
+        stub = method(rpc.pool.link(member.address))
+        return await rpc.unary_untracked(member.name, stub, request, timeout_s)
+
+    return [partial(call, member) for member in members]
 
 
 async def first_success(attempts: Sequence[Attempt[T]], stagger_s: float) -> T:

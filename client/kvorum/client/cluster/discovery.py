@@ -15,7 +15,7 @@ from functools import partial
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from kvorum.client.cluster.attempts import first_success, successes
+from kvorum.client.cluster.attempts import attempts_at, first_success, successes
 from kvorum.client.cluster.home import HomeFinder
 from kvorum.client.cluster.policy_check import PolicyCheck
 from kvorum.client.config.policy import Locality, NamespacePolicy, Tier, locality_of
@@ -390,15 +390,17 @@ class Bootstrap:
         members = dict.fromkeys((*one_per_zone(cluster_map, zone), *fallback))
         context = request_context(map_digest)
         get = namespace_pb2.GetNamespaceRequest(context=context, name=self._target.namespace)
-        attempts = [partial(self._get_namespace, member, get) for member in members]
+        attempts = attempts_at(
+            self._rpc, members, lambda link: link.namespaces.GetNamespace, get, self._timeout_s
+        )
         try:
-            found = await first_success(attempts, _STAGGER_S)
+            found = (await first_success(attempts, _STAGGER_S)).namespace
             fingerprint = self._target.fingerprint
             ours = map(fingerprint_message, (fingerprint, fingerprint.alias()))
             if found.fingerprint in ours and not self._policy_check.conflict(found, incarnation):
                 return found
             get.linearizable = True  # that may be an earlier creation or revision
-            return await first_success(attempts, _STAGGER_S)
+            return (await first_success(attempts, _STAGGER_S)).namespace
         except NamespaceNotFoundError:
             if not self.should_create:
                 raise
@@ -411,26 +413,16 @@ class Bootstrap:
             wanted.policy.auto_locality = True
             wanted.policy.on_hosts = True
         create = namespace_pb2.CreateNamespaceRequest(context=context, namespace=wanted)
+        creations = attempts_at(
+            self._rpc,
+            members,
+            lambda link: link.namespaces.CreateNamespace,
+            create,
+            self._timeout_s,
+        )
         try:
-            return await first_success(
-                [partial(self._create_namespace, member, create) for member in members],
-                self._timeout_s,
-            )
+            return (await first_success(creations, self._timeout_s)).namespace
         except NamespaceConflictError:
             # Another client created it first. `find` compares the fingerprint and the policy.
             get.linearizable = True
-            return await first_success(attempts, _STAGGER_S)
-
-    async def _get_namespace(
-        self, member: Member, request: namespace_pb2.GetNamespaceRequest
-    ) -> namespace_pb2.Namespace:
-        method = self._rpc.pool.link(member.address).namespaces.GetNamespace
-        response = await self._rpc.unary_untracked(member.name, method, request, self._timeout_s)
-        return response.namespace
-
-    async def _create_namespace(
-        self, member: Member, request: namespace_pb2.CreateNamespaceRequest
-    ) -> namespace_pb2.Namespace:
-        method = self._rpc.pool.link(member.address).namespaces.CreateNamespace
-        response = await self._rpc.unary_untracked(member.name, method, request, self._timeout_s)
-        return response.namespace
+            return (await first_success(attempts, _STAGGER_S)).namespace

@@ -8,10 +8,9 @@ import os
 import re
 import time
 from collections.abc import Sequence
-from functools import partial
 from typing import Final
 
-from kvorum.client.cluster.attempts import successes
+from kvorum.client.cluster.attempts import attempts_at, successes
 from kvorum.client.transport.rpc import RpcClient, namespace_ref
 from kvorum.core import error_fields
 from kvorum.core.errors import InvalidArgumentError, KvorumError, UnavailableError
@@ -174,9 +173,10 @@ class HomeFinder:
             expects_host=self._expects_own,
         )
         # All are asked, because one that has just started knows no host yet.
-        responses = await successes(
-            [partial(self._list, one, request) for one in members], _GRACE_S
+        calls = attempts_at(
+            self._rpc, members, lambda link: link.directory.ListHosts, request, _CALL_S
         )
+        responses = await successes(calls, _GRACE_S)
         own: dict[Member, str] = {}
         others: dict[Member, None] = {}
         for response in sorted(responses, key=lambda one: -len(one.hosts)):
@@ -192,12 +192,6 @@ class HomeFinder:
         if visible or len(own) > 1:
             return visible, [one for one in (*own, *others) if one not in visible]
         return own, list(others)
-
-    async def _list(
-        self, member: Member, request: host_pb2.ListHostsRequest
-    ) -> host_pb2.ListHostsResponse:
-        method = self._rpc.pool.link(member.address).directory.ListHosts
-        return await self._rpc.unary_untracked(member.name, method, request, _CALL_S)
 
     def _parse(self, host: host_pb2.Host) -> Member | None:
         with contextlib.suppress(InvalidArgumentError):

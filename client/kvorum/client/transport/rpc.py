@@ -8,7 +8,7 @@ import time
 from collections.abc import Callable, Iterable, Sequence
 from itertools import cycle
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Protocol, TypeAlias, TypeVar
 
 import grpc
 import grpc.aio
@@ -223,6 +223,8 @@ class _NodeResponse(Protocol):
 NodeResponseT = TypeVar("NodeResponseT", bound=_NodeResponse)
 ResponseT = TypeVar("ResponseT")
 RequestT = TypeVar("RequestT", bound=Message)
+Method: TypeAlias = "Callable[[NodeStubs], grpc.aio.UnaryUnaryMultiCallable[RequestT, ResponseT]]"
+"""Selects a method from a node's stubs."""
 
 
 class RpcClient:
@@ -280,9 +282,7 @@ class RpcClient:
     ) -> NodeResponseT:
         """Make a unary call and record its outcome in the node's health."""
         try:
-            response = await self._call(
-                member.name, method, request, timeout_s, wait_for_ready=False
-            )
+            response = await self.unary_untracked(member.name, method, request, timeout_s)
             await self.check_answerer(member, response.answerer)
             self.health.record_response(member.name, response.answerer)
         except KvorumError as error:
@@ -309,17 +309,6 @@ class RpcClient:
         wait_for_ready: bool = False,
     ) -> ResponseT:
         """Make a unary call without affecting the node's health."""
-        return await self._call(node, method, request, timeout_s, wait_for_ready=wait_for_ready)
-
-    async def _call(
-        self,
-        node: str,
-        method: grpc.aio.UnaryUnaryMultiCallable[RequestT, ResponseT],
-        request: RequestT,
-        timeout_s: float,
-        *,
-        wait_for_ready: bool,
-    ) -> ResponseT:
         try:
             response: ResponseT | None = await method(
                 request,

@@ -13,16 +13,16 @@ import sys
 from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import replace
 from functools import partial
-from typing import Any, Final, NamedTuple, Protocol, TypeVar
+from typing import Final, NamedTuple, Protocol, TypeVar
 
 import msgspec
-from google.protobuf.message import Message
 
-from kvorum.client.cluster.attempts import first_success
+from kvorum.client.cluster.attempts import attempts_at, first_success
 from kvorum.client.config.policy import Consistency, NamespacePolicy, Tier
 from kvorum.client.ops.async_driver import AsyncDriver
 from kvorum.client.ops.named import NamedValueOps, prepare_put
 from kvorum.client.ops.pins.entries import Entry, Pins
+from kvorum.client.transport.rpc import Method, RequestT, ResponseT
 from kvorum.client.types.metadata import ClusterMetadata, fingerprint_message, is_strong
 from kvorum.client.types.results import NamedValue, NamedWrite
 from kvorum.core.errors import (
@@ -201,7 +201,7 @@ async def _namespaces(driver: AsyncDriver) -> list[namespace_pb2.Namespace]:
         context=request_context(meta.map_digest),
         consistency=common_pb2.READ_CONSISTENCY_LINEARIZABLE,
     )
-    response = await _on_control_group(driver, "ListNamespaces", request)
+    response = await _on_control_group(driver, lambda link: link.namespaces.ListNamespaces, request)
     return list(response.namespaces)
 
 
@@ -216,24 +216,16 @@ async def _create(store: str, driver: AsyncDriver) -> None:
         context=request_context(meta.map_digest), namespace=table
     )
     with contextlib.suppress(NamespaceConflictError):  # another client has created it first
-        await _on_control_group(driver, "CreateNamespace", request)
+        await _on_control_group(driver, lambda link: link.namespaces.CreateNamespace, request)
 
 
-async def _on_control_group(driver: AsyncDriver, method: str, request: Message) -> Any:  # noqa: ANN401  # the method's response
-    """Call a method of `NamespaceService` that may be repeated, on the first member to respond."""
+async def _on_control_group(
+    driver: AsyncDriver, method: Method[RequestT, ResponseT], request: RequestT
+) -> ResponseT:
+    """Call a method that may be repeated, on the first member to respond."""
     meta, _ = await driver.begin()
-    rpc, timeout_s = driver.rpc, driver.call_deadline_s
     members = driver.hangs.hung_last(meta.map.nearest(meta.map.shard_members(0), meta.zone))
-    attempts = [
-        partial(
-            rpc.unary_untracked,
-            member.name,
-            getattr(rpc.link(member).namespaces, method),
-            request,
-            timeout_s,
-        )
-        for member in members
-    ]
+    attempts = attempts_at(driver.rpc, members, method, request, driver.call_deadline_s)
     return await first_success(attempts, _STAGGER_S)
 
 
