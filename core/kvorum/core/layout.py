@@ -7,6 +7,7 @@ be read, verified and decoded separately.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Self
 
@@ -101,22 +102,21 @@ class BlockLayout:
         Raises:
             InvalidArgumentError: wrong shape or element type, or too few tokens.
         """
-        self._check_sequence(sequence, blocks, "kv")
+        self.check_shape(sequence.shape, blocks, "kv")
+        self._check_dtype(sequence, "kv")
         tokens = blocks * self.block_tokens
         cut = sequence[:, :, :, :tokens].reshape(
             self.layers, 2, self.kv_heads, blocks, self.block_tokens, self.head_size
         )
         return np.array(np.moveaxis(cut, 3, 0), order="C")
 
-    def join(
-        self, blocks: npt.NDArray[np.generic], out: npt.NDArray[np.generic] | None = None
-    ) -> npt.NDArray[np.generic]:
-        """Copy [blocks, *shape] into [layers, 2, kv_heads, tokens, head_size].
+    def join(self, blocks: npt.NDArray[np.generic]) -> npt.NDArray[np.generic]:
+        """Copy [blocks, *shape] into a new array [layers, 2, kv_heads, tokens, head_size].
 
-        `out` may be longer; the filled part is returned. Bits are copied, never converted.
+        Bits are copied, never converted.
 
         Raises:
-            InvalidArgumentError: wrong shape or element type, or `out` is too short or read-only.
+            InvalidArgumentError: wrong shape or element type.
         """
         if blocks.shape[1:] != self.shape:
             raise InvalidArgumentError(
@@ -127,28 +127,22 @@ class BlockLayout:
             )
         self._check_dtype(blocks, "blocks")
         count = blocks.shape[0]
-        if out is None:
-            out = np.empty(self.sequence_shape(count), dtype=blocks.dtype)
-        self._check_sequence(out, count, "into")
-        if not out.flags.writeable:
-            raise InvalidArgumentError("into is read-only", field="into", limit="writable")
-        view = out[:, :, :, : count * self.block_tokens]
-        bits = blocks.view(out.dtype)
+        out = np.empty(self.sequence_shape(count), dtype=blocks.dtype)
         for index in range(count):
             start = index * self.block_tokens
-            view[:, :, :, start : start + self.block_tokens] = bits[index]
-        return view
+            out[:, :, :, start : start + self.block_tokens] = blocks[index]
+        return out
 
-    def _check_sequence(self, sequence: npt.NDArray[np.generic], blocks: int, field: str) -> None:
+    def check_shape(self, shape: Sequence[int], blocks: int, field: str) -> None:
+        """Raise `InvalidArgumentError` unless a tensor of this shape holds `blocks` blocks."""
         want = self.sequence_shape(blocks)
-        got = sequence.shape
+        got = tuple(shape)
         if len(got) != len(want) or got[:3] != want[:3] or got[4] != want[4] or got[3] < want[3]:
             raise InvalidArgumentError(
                 f"{field} has the shape {list(got)}",
                 field=field,
                 limit=f"[layers, 2, kv_heads, tokens, head_size] of {list(want)} or more tokens",
             )
-        self._check_dtype(sequence, field)
 
     def _check_dtype(self, array: npt.NDArray[np.generic], field: str) -> None:
         """Accept the element type by name, or its bits as an unsigned integer."""

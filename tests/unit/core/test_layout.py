@@ -61,12 +61,6 @@ def test_split_then_join_gives_the_same_bits(
     whole = sequence[:, :, :, : blocks * 16]
     assert np.array_equal(layout.join(cut), whole)
 
-    room = np.zeros(shape, dtype=cut.dtype)
-    filled = layout.join(cut, room)
-    assert np.array_equal(filled, whole)
-    assert np.shares_memory(filled, room) == bool(blocks)
-    assert not room[:, :, :, blocks * 16 :].any()
-
 
 def test_block_byte_order_is_layer_then_kv_then_head_then_token() -> None:
     """The byte order that docs and other languages rely on, spelled out element by element."""
@@ -132,13 +126,9 @@ def test_elements_of_another_type_or_byte_order_are_refused(
     layout: BlockLayout, dtype: str
 ) -> None:
     wrong: npt.NDArray[Any] = np.zeros(layout.sequence_shape(1), dtype=dtype)
-    right = np.zeros((1, *layout.shape), dtype="<u2")
     with pytest.raises(InvalidArgumentError) as caught:
         layout.split(wrong, 1)
     assert caught.value.field == "kv"
-    with pytest.raises(InvalidArgumentError) as caught:
-        layout.join(right, wrong)
-    assert caught.value.field == "into"
     with pytest.raises(InvalidArgumentError) as caught:
         layout.join(wrong.reshape(1, *layout.shape))
     assert caught.value.field == "blocks"

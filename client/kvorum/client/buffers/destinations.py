@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import Sequence
+from dataclasses import replace
 from functools import cached_property
 from typing import Final, Protocol
 
@@ -27,6 +28,7 @@ from kvorum.client.buffers.tensors import (
 from kvorum.core.errors import ChecksumError, FingerprintError, InvalidArgumentError
 from kvorum.core.fingerprint import Fingerprint
 from kvorum.core.layout import BlockLayout
+from kvorum.wire.frames.frame_sizes import repeated
 
 _AXES: Final = 5
 
@@ -53,18 +55,22 @@ class Destination(Protocol):
 
     def place(self, begin: int, end: int, size: int) -> list[memoryview]:
         """`begin` consecutive raw blocks of `size` bytes each and return their `runs`."""
+        for position in range(begin, end):
+            self.begin(position, size)
+        return self.runs(begin, end)
 
     def finish(self, blocks: int) -> None:
         """Keep the first `blocks` blocks and zero the rest."""
 
-    def kv(self, blocks: int) -> Array | None:
-        """Return the first blocks as [layers, 2, kv_heads, tokens, head_size], if any."""
+    def kv(self, blocks: int) -> Array | None:  # noqa: ARG002  # for those with a shape
+        """Return the first blocks as [layers, 2, kv_heads, tokens, head_size]; None if opaque."""
+        return None
 
     def views(self, blocks: int) -> list[memoryview]:
         """Return the bytes of each of the first blocks."""
 
 
-class TensorDestination:
+class TensorDestination(Destination):
     """A writable tensor [layers, 2, kv_heads, tokens, head_size] with any strides."""
 
     def __init__(self, array: Array, layout: BlockLayout, blocks: int) -> None:
@@ -119,12 +125,6 @@ class TensorDestination:
         blocks = [self._rows[position] for position in range(begin, end)]
         return [(rows.reshape(-1) if rows.flags.c_contiguous else rows).data for rows in blocks]
 
-    def place(self, begin: int, end: int, size: int) -> list[memoryview]:
-        """Begin raw blocks; see `Destination`."""
-        for position in range(begin, end):
-            self.begin(position, size)
-        return self.runs(begin, end)
-
     def finish(self, blocks: int) -> None:
         """Keep the first blocks; see `Destination`."""
         for position in range(blocks):
@@ -144,7 +144,7 @@ class TensorDestination:
         return [byte_view(copy, "kv", writable=False) for copy in copies]
 
 
-class PackedDestination:
+class PackedDestination(Destination):
     """One contiguous buffer of consecutive blocks. `layout` is None for opaque blocks."""
 
     def __init__(
@@ -212,7 +212,7 @@ class PackedDestination:
         ]
 
 
-class PerBlockDestination:
+class PerBlockDestination(Destination):
     """Allocates each opaque block separately, up to `size_max` bytes, when its size is known."""
 
     def __init__(self, size_max: int) -> None:
@@ -243,26 +243,16 @@ class PerBlockDestination:
         """Return the memory of each block; see `Destination`."""
         return [self._blocks[position].data for position in range(begin, end)]
 
-    def place(self, begin: int, end: int, size: int) -> list[memoryview]:
-        """Begin raw blocks; see `Destination`."""
-        for position in range(begin, end):
-            self.begin(position, size)
-        return self.runs(begin, end)
-
     def finish(self, blocks: int) -> None:
         """Keep the first blocks and free the others."""
         self._blocks = {position: self._blocks[position] for position in range(blocks)}
-
-    def kv(self, blocks: int) -> None:  # noqa: ARG002  # required by the protocol
-        """Return nothing: opaque blocks have no shape."""
-        return
 
     def views(self, blocks: int) -> list[memoryview]:
         """Return the blocks' memory."""
         return [self._blocks[position].data for position in range(blocks)]
 
 
-class ScatterDestination:
+class ScatterDestination(Destination):
     """Independent opaque blocks, each with its own runs of the caller's memory.
 
     The runs of a block that did not arrive have undefined contents.
@@ -297,18 +287,8 @@ class ScatterDestination:
         """Return the runs of the blocks; see `Destination`."""
         return [run for runs in self._blocks[begin:end] for run in runs]
 
-    def place(self, begin: int, end: int, size: int) -> list[memoryview]:
-        """Begin raw blocks; see `Destination`."""
-        for position in range(begin, end):
-            self.begin(position, size)
-        return self.runs(begin, end)
-
     def finish(self, blocks: int) -> None:
         """Do nothing: the caller learns which blocks are valid from the result."""
-
-    def kv(self, blocks: int) -> None:  # noqa: ARG002  # required by the protocol
-        """Return nothing: opaque blocks have no shape."""
-        return
 
     def views(self, blocks: int) -> list[memoryview]:
         """Return the runs of the first blocks."""
@@ -390,10 +370,15 @@ def part_layout(fingerprint: Fingerprint, layers: tuple[int, int] | None) -> Blo
     if layers is None:
         return layout
     begin, end = layers
-    return BlockLayout(
-        layers=end - begin,
-        kv_heads=layout.kv_heads,
-        block_tokens=layout.block_tokens,
-        head_size=layout.head_size,
-        item_bytes=layout.item_bytes,
-    )
+    return replace(layout, layers=end - begin, kv_dtype="")
+
+
+def frame_sizes_of(
+    fingerprint: Fingerprint, layers: tuple[int, int] | None
+) -> tuple[int, ...] | None:
+    """Return the frame sizes of such a part; None for opaque blocks."""
+    if fingerprint.layout == "opaque":
+        return None
+    layout = BlockLayout.of(fingerprint)
+    begin, end = layers or (0, layout.layers)
+    return repeated(layout.frame_bytes, end - begin)

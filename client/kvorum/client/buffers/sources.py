@@ -208,10 +208,4 @@ def _check_sizes(buffers: Sequence[memoryview], expected: int | None) -> None:
 def _tensor_source(kv: Array | Tensor, fingerprint: Fingerprint, blocks: int) -> TensorSource:
     layout = BlockLayout.of(fingerprint)
     check_kv(kv, "kv", fingerprint.kv_dtype, layout, blocks)
-    if layout.part_bytes > limits.PART_BYTES_MAX:
-        raise TooLargeError(
-            f"a block has {layout.part_bytes} bytes",
-            field="kv",
-            limit=f"{limits.PART_BYTES_MAX} bytes per part",
-        )
     return TensorSource(host_array(kv, "kv", writable=False), layout)

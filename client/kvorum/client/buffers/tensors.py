@@ -196,18 +196,7 @@ def check_kv(
     kv: Array | Tensor, field: str, kv_dtype: str, layout: BlockLayout, blocks: int
 ) -> None:
     """Raise `InvalidArgumentError` unless shape and element type fit `blocks` blocks."""
-    expected, got = layout.sequence_shape(blocks), tuple(kv.shape)
-    if (
-        len(got) != len(expected)
-        or got[:3] != expected[:3]
-        or got[4] != expected[4]
-        or got[3] < expected[3]
-    ):
-        raise InvalidArgumentError(
-            f"{field} has the shape {list(got)}",
-            field=field,
-            limit=f"[layers, 2, kv_heads, tokens, head_size] of {list(expected)} or more tokens",
-        )
+    layout.check_shape(kv.shape, blocks, field)
     names = {kv_dtype, STORAGE_DTYPE[kv_dtype].name}
     if dtype_name(kv) not in names:
         raise InvalidArgumentError(

@@ -17,7 +17,7 @@ from dataclasses import replace
 from operator import attrgetter
 from typing import Final
 
-from kvorum.client.buffers.destinations import part_layout
+from kvorum.client.buffers.destinations import frame_sizes_of
 from kvorum.client.buffers.sources import Source
 from kvorum.client.cluster.discovery import ClientTarget
 from kvorum.client.cluster.hangs import HangDetector
@@ -338,10 +338,7 @@ class AsyncDriver:
     def get_context(self, meta: ClusterMetadata, call: FetchCall) -> GetContext:
         """Return the parameters shared by all requests of a fetch."""
         self.codec.attach(call.destination)
-        sizes: tuple[int, ...] | None = None
-        if self._target.fingerprint.layout != "opaque":
-            layout = part_layout(self._target.fingerprint, call.layers)
-            sizes = (layout.frame_bytes,) * layout.layers
+        sizes = frame_sizes_of(self._target.fingerprint, call.layers)
         return GetContext(meta, call.hit, self.part, call.layers, sizes, call.checksums)
 
     async def store(self, call: StoreCall) -> StoreResult:

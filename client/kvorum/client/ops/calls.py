@@ -225,12 +225,6 @@ def check_fingerprint(fingerprint: Fingerprint) -> Fingerprint:
         raise FingerprintError(
             f"fingerprint is {shown(fingerprint)}", field="fingerprint", limit="a Fingerprint"
         )
-    if fingerprint.parts > limits.PARTS_MAX:
-        raise FingerprintError(
-            f"a block has {fingerprint.parts} parts",
-            field="fingerprint.tp_size",
-            limit=f"{limits.PARTS_MAX} parts",
-        )
     if fingerprint.layout != "opaque":
         BlockLayout.of(fingerprint)
     return fingerprint
@@ -293,12 +287,7 @@ def check_lease(lease_s: float) -> float:
     """Validate a lease of 0 to `limits.LEASE_S_MAX` seconds."""
     if type(lease_s) in _NUMBERS and 0.0 <= lease_s <= limits.LEASE_S_MAX:
         return float(lease_s)
-    lease_s = check_seconds(lease_s, 0.0, "lease_s")
-    if lease_s > limits.LEASE_S_MAX:
-        raise InvalidArgumentError(
-            f"lease_s is {lease_s:g}", field="lease_s", limit=f"0 to {limits.LEASE_S_MAX:g} seconds"
-        )
-    return lease_s
+    return check_seconds(lease_s, 0.0, "lease_s", limits.LEASE_S_MAX)
 
 
 def check_hit(hit: Hit, namespace: str, *digests: bytes) -> Hit:

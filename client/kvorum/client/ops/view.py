@@ -8,6 +8,7 @@ from functools import partial
 
 import numpy as np
 
+from kvorum.client.buffers.destinations import frame_sizes_of, part_layout
 from kvorum.client.buffers.shm import ShmLocations
 from kvorum.client.buffers.tensors import STORAGE_DTYPE, Array
 from kvorum.client.ops.async_driver import AsyncDriver
@@ -18,10 +19,8 @@ from kvorum.client.types.metadata import ClusterMetadata
 from kvorum.client.types.results import Fetched, KvView, LocatedBlock, SharedLeases
 from kvorum.core.errors import KvorumError
 from kvorum.core.fingerprint import Fingerprint
-from kvorum.core.layout import BlockLayout
 from kvorum.placement.topology import Member
 from kvorum.wire.connections.stream import Timeouts
-from kvorum.wire.frames.frame_sizes import repeated
 
 
 def view_shared(driver: AsyncDriver, call: ViewCall) -> KvView | None:
@@ -74,7 +73,7 @@ def _view_from_lookup(driver: AsyncDriver, meta: ClusterMetadata, call: ViewCall
     holder = driver.planner.healthy_holder(meta, hit.blocks[0].nodes)
     if holder is None or not driver.bulk.shares(holder, located.shared):
         return None
-    arrays = located.view_blocks(_frame_sizes(meta, call.layers), verify=call.verify)
+    arrays = located.view_blocks(frame_sizes_of(meta.fingerprint, call.layers), verify=call.verify)
     if arrays is None:
         return None
     driver.stats.count_view()
@@ -149,19 +148,11 @@ def _request_view(
 def _view_request(
     meta: ClusterMetadata, part: int, call: ViewCall, positions: Sequence[int]
 ) -> ViewRequest:
-    sizes, (begin, end) = _frame_sizes(meta, call.layers), call.layers or (0, 0)
+    sizes, (begin, end) = frame_sizes_of(meta.fingerprint, call.layers), call.layers or (0, 0)
     blocks, lease_ms = call.hit.blocks, round(call.lease_s * 1000)
     if len(positions) != len(blocks):
         blocks = tuple([blocks[at] for at in positions])
     return ViewRequest(positions, blocks, part, (begin, end), sizes, lease_ms, call.verify)
-
-
-def _frame_sizes(meta: ClusterMetadata, layers: tuple[int, int] | None) -> tuple[int, ...] | None:
-    """Return the frame sizes of a layer range; None for opaque blocks."""
-    if meta.fingerprint.layout == "opaque":
-        return None
-    layout, (begin, end) = BlockLayout.of(meta.fingerprint), layers or (0, 0)
-    return repeated(layout.frame_bytes, (end - begin) or layout.layers)
 
 
 def _as_tensors(
@@ -170,9 +161,7 @@ def _as_tensors(
     """Reinterpret each block's bytes in the fingerprint's shape and element type."""
     if fingerprint.layout == "opaque":
         return arrays
-    layout = BlockLayout.of(fingerprint)
-    begin, end = layers or (0, layout.layers)
-    dtype, shape = STORAGE_DTYPE[fingerprint.kv_dtype], (end - begin, *layout.shape[1:])
+    dtype, shape = STORAGE_DTYPE[fingerprint.kv_dtype], part_layout(fingerprint, layers).shape
     return [block.view(dtype).reshape(shape) for block in arrays]
 
 
