@@ -31,7 +31,7 @@ from kvorum.client.ops.planner.fetch import FetchPlan
 from kvorum.client.ops.planner.requests import RequestPlanner
 from kvorum.client.transport.block_outcome import RECEIVED, YIELDED, BlockOutcome
 from kvorum.client.transport.bulk import exchange
-from kvorum.client.transport.bulk.get import BulkGet, GetRequest, get_items
+from kvorum.client.transport.bulk.get import BulkGet, GetRequest, get_items, report_corrupt
 from kvorum.client.transport.bulk.sessions import BulkTransport, Transports
 from kvorum.client.transport.errors import miss_reason_of
 from kvorum.client.transport.grpc_blocks import ExpectedItem, GetAssembler
@@ -53,8 +53,6 @@ from kvorum.wire.connections.pool import ConnectionPool
 from kvorum.wire.connections.stream import Timeouts
 from kvorum.wire.exceptions import clear_tracebacks, raise_if_cancelled
 from kvorum.wire.frames.calls import Method
-from kvorum.wire.frames.header import Opcode
-from kvorum.wire.frames.reads import GetItem, pack_read
 
 _EOF_WAIT_S: Final = 0.01
 _THREAD_STALLS: Final = 2.0
@@ -692,14 +690,12 @@ class FetchDecoder:
         if conn is None:
             return False
         timeouts = Timeouts(call.deadline, self._bulk.stall_s)
-        begin, end = get.layers or (0, 0)
         blocks = [call.hit.blocks[position] for position in positions]
-        items = [GetItem(b.key, get.part, b.group, b.slot, begin, end) for b in blocks]
+        items = get_items(blocks, get.part, get.layers or (0, 0))
 
         def report(conn: Connection) -> bool:
             handle = conn.handle(get.meta.namespace, get.meta.fingerprint_digest, timeouts)
-            body = pack_read(items)
-            conn.call(Opcode.REPORT, body, timeouts, handle=handle, count=len(items))
+            report_corrupt(conn, handle, items, timeouts)
             return True
 
         try:

@@ -59,7 +59,6 @@ _GROUPS_MAX: Final = 4
 _WINDOW_BYTES: Final = 16 << 20
 _WINDOW_BLOCKS: Final = 16
 """Also a minimum on the eventual tier, so that a window of large blocks can be striped."""
-"""Wire number of the strong tier, where the group is the version."""
 _ACCEPTED: Final = {int(outcome): outcome for outcome in StoreOutcome if outcome != REFUSED}
 
 

@@ -128,6 +128,13 @@ def view_responses(
         yield parts
 
 
+def report_corrupt(
+    conn: Connection, handle: int, items: Sequence[GetItem], timeouts: Timeouts
+) -> None:
+    """Report corrupt blocks to the node that has sent them."""
+    conn.call(Opcode.REPORT, pack_read(items), timeouts, handle=handle, count=len(items))
+
+
 @accelerated(GetItem)
 def get_items(blocks: Sequence[LocatedBlock], part: int, frames: tuple[int, int]) -> list[GetItem]:
     """Return request items for the same part of each block; `frames` is (0, 0) for all layers."""
@@ -259,7 +266,7 @@ class BulkGet:
             self._get()
         self.complete = True
         if self.corrupt_items:
-            self._report()
+            report_corrupt(conn, self._request.handle, self.corrupt_items, self._timeouts)
 
     def _send_request(self, opcode: int, view_ms: int) -> tuple[Header, bytes]:
         """Send the request, and return the first frame of its response."""
@@ -515,16 +522,6 @@ class BulkGet:
     def _done(self, index: int, outcome: BlockOutcome) -> None:
         self._request.done(self._request.positions[index], outcome)
 
-    def _report(self) -> None:
-        """Report blocks with a wrong checksum to the node."""
-        self._conn.call(
-            Opcode.REPORT,
-            pack_read(self.corrupt_items),
-            self._timeouts,
-            handle=self._request.handle,
-            count=len(self.corrupt_items),
-        )
-
 
 @dataclass(slots=True)
 class ViewResponse:
@@ -591,8 +588,7 @@ def view_blocks(
     response.whole &= shared.valid(response.leases)
     response.arrays = [arrays[at] for at in sorted(arrays)]
     if response.corrupt_items:
-        report, count = pack_read(response.corrupt_items), len(response.corrupt_items)
-        conn.call(Opcode.REPORT, report, timeouts, handle=handle, count=count)
+        report_corrupt(conn, handle, response.corrupt_items, timeouts)
     return response
 
 
