@@ -36,8 +36,6 @@ def test_concurrent_updates_all_apply(store, other_store):
     with ThreadPoolExecutor(4) as pool:
         list(pool.map(lambda table: table.update("n", lambda old: (old or b"") + b"x"), tables))
     assert tables[0].get("n").value == b"x" * 10
-    assert tables[0].update("n", lambda _: None) is None
-    assert tables[1].get("n") is None
 
 
 def test_list_returns_the_first_entries(store):

@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import AsyncIterator, Awaitable, Callable
-from typing import TypeVar
+from collections.abc import AsyncIterator
 
 from kvorum.client.api.client import AsyncClient
 from kvorum.client.api.sync import Client
@@ -14,8 +13,6 @@ from kvorum.client.ops.recording import NamedValueRecorder
 from kvorum.client.types.metadata import ClusterMetadata
 from kvorum.client.types.results import NamedChange, NamedEntry, NamedValue, NamedWrite
 from kvorum.core.validation import check_range
-
-T = TypeVar("T")
 
 
 class AsyncNamedValues:
@@ -84,7 +81,7 @@ class AsyncNamedValues:
         with self._client.use().unless_deleted():
             ops, meta, deadline, recording = await self._begin()
             started_ns = recording.now_ns()
-            found = await self._with_redirects(
+            found = await self._client.use().with_redirects(
                 meta, deadline, lambda meta: ops.get(meta, name, level, deadline)
             )
             return recording.read(name, found, started_ns) if is_recorded else found
@@ -104,7 +101,7 @@ class AsyncNamedValues:
             ops, meta, deadline, recording = await self._begin()
             with recording.record_delete(name, version) as written:
                 return written(
-                    await self._with_redirects(
+                    await self._client.use().with_redirects(
                         meta, deadline, lambda meta: ops.delete(meta, name, version, deadline)
                     )
                 )
@@ -128,7 +125,7 @@ class AsyncNamedValues:
         check_range(count, 1, sys.maxsize, "limit")
         with self._client.use().unless_deleted():
             ops, meta, deadline, _ = await self._begin()
-            return await self._with_redirects(
+            return await self._client.use().with_redirects(
                 meta, deadline, lambda meta: ops.list(meta, prefix, level, deadline, count)
             )
         return []
@@ -144,14 +141,6 @@ class AsyncNamedValues:
         operations = self._client.use()
         async for change in ops.watch(meta, prefix, lambda: operations.meta):
             yield change
-
-    async def _with_redirects(
-        self,
-        meta: ClusterMetadata,
-        deadline: float,
-        attempt: Callable[[ClusterMetadata], Awaitable[T]],
-    ) -> T:
-        return await self._client.use().with_redirects(meta, deadline, attempt)
 
     async def _begin(
         self, *, is_write: bool = False

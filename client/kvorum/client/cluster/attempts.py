@@ -86,6 +86,16 @@ async def successes(attempts: Sequence[Attempt[T]], grace_s: float) -> list[T]:
     return good
 
 
+async def all_results(calls: Iterable[Awaitable[T]]) -> list[T]:
+    """Run calls at once. Unlike `gather`, let all end before raising the first one's error."""
+    results = []
+    for result in await asyncio.gather(*calls, return_exceptions=True):
+        if isinstance(result, BaseException):
+            raise result
+        results.append(result)
+    return results
+
+
 async def _caught(attempt: Attempt[T]) -> T | KvorumError:
     try:
         return await attempt()

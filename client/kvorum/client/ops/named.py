@@ -14,6 +14,7 @@ from typing import Final, TypeAlias, TypeVar
 import grpc
 import grpc.aio
 
+from kvorum.client.cluster.attempts import all_results
 from kvorum.client.cluster.hangs import HangDetector
 from kvorum.client.config.policy import Consistency
 from kvorum.client.ops.outcomes import OutcomeResolver
@@ -344,10 +345,7 @@ class NamedValueOps:
         ]
         found: list[NamedEntry] = []
         missing = _ALL_SLOTS
-        for listed in await asyncio.gather(*shards, return_exceptions=True):
-            if isinstance(listed, BaseException):
-                raise listed
-            entries, slots = listed
+        for entries, slots in await all_results(shards):
             found += entries
             missing &= ~slots
         if missing and consistency is Consistency.LINEARIZABLE:

@@ -10,7 +10,7 @@ import itertools
 import os
 import socket
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from typing import Final, TypeAlias
 
 from kvorum.client.config.policy import Consistency
@@ -49,7 +49,6 @@ class NamedValueRecorder:
         self._recorder = recorder
         self._namespace = namespace
 
-    @contextmanager
     def record_put(
         self,
         name: str,
@@ -58,27 +57,24 @@ class NamedValueRecorder:
         if_version: int,
         *,
         expires: bool,
-    ) -> Iterator[Written]:
+    ) -> AbstractContextManager[Written]:
         """Record a put; pass its result to the yielded function.
 
         Expiry is not an operation in the history, so a value with a TTL is checked by the eventual
         tier's rules.
         """
-        with self._record_write(
+        return self._record_write(
             name,
             _PUTS[condition],
             digest=value_digest([memoryview(value)]) if self._recorder is not None else None,
             if_version=if_version or None,
             tier=EVENTUAL if expires else STRONG,
-        ) as written:
-            yield written
+        )
 
-    @contextmanager
-    def record_delete(self, name: str, if_version: int) -> Iterator[Written]:
+    def record_delete(self, name: str, if_version: int) -> AbstractContextManager[Written]:
         """Record a deletion; pass its result to the yielded function."""
         op = Kind.DELETE_IF_VERSION if if_version else Kind.DELETE
-        with self._record_write(name, op, if_version=if_version or None) as written:
-            yield written
+        return self._record_write(name, op, if_version=if_version or None)
 
     @contextmanager
     def _record_write(

@@ -20,6 +20,7 @@ from typing import Final, ParamSpec, Self, TypeVar
 from kvorum.client.admin.api import AsyncAdmin
 from kvorum.client.api.named import AsyncNamedValues
 from kvorum.client.api.sync import Client
+from kvorum.client.cluster.attempts import all_results
 from kvorum.client.config.policy import Consistency, NamespacePolicy, Tier
 from kvorum.client.config.settings import Tls, call_metadata
 from kvorum.client.lowlevel import access
@@ -50,7 +51,6 @@ _WRITE_BYTES_PER_S: Final = 16 << 20
 _PROBE_INTERVAL_S: Final = 0.25
 _WARN_INTERVAL_S: Final = 10.0
 _THREADS_MAX: Final = 32
-_CALLS_MAX: Final = 64
 _OUTAGES: Final = (DeadlineError, OutcomeUnknownError, UnavailableError)
 
 
@@ -306,9 +306,12 @@ class Table:
         return replace(found, value=found.value[_EXPIRY.size :])
 
     def get_all(self, names: Sequence[str]) -> dict[str, NamedValue]:
-        """Return those of the values that exist. Only for the strong tier."""
-        found = self._call_each(names, lambda values, name: values.get(name))
-        return {name: value for name, value in zip(names, found, strict=True) if value is not None}
+        """Return those of a few values that exist. Only for the strong tier.
+
+        The reads are concurrent, so they share their messages and their rounds of the log.
+        """
+        found = self._call("", lambda values: all_results(map(values.get, names)), self._timeout_s)
+        return {value.name: value for value in found if value is not None}
 
     def put(
         self,
@@ -346,22 +349,13 @@ class Table:
         """Return the first `limit` entries whose names start with `prefix`."""
         return self._call(prefix, lambda values: values.list(prefix, limit=limit), self._timeout_s)
 
-    def update(
-        self, name: str, change: Callable[[bytes | None], bytes | None], *, ttl_s: float = 0.0
-    ) -> bytes | None:
+    def update(self, name: str, change: Callable[[bytes | None], bytes]) -> bytes:
         """Replace a value atomically with `change(value)` and return that; None means absent."""
         for attempt in range(UPDATE_ATTEMPTS_MAX):
             found = self.get(name)
             version = None if found is None else found.version
             new = change(None if found is None else found.value)
-            if found is not None and new == found.value and not ttl_s:
-                return new
-            if new is None:
-                if found is None or self.delete(name, if_version=version).applied:
-                    return None
-            elif self.put(
-                name, new, ttl_s=ttl_s, if_absent=found is None, if_version=version
-            ).applied:
+            if self.put(name, new, if_absent=found is None, if_version=version).applied:
                 return new
             time.sleep(random.uniform(0, 0.005 * attempt))  # noqa: S311  # jitter
         raise OverloadedError(
@@ -380,26 +374,6 @@ class Table:
             return await call(self._values)
 
         return self.client.submit(run())
-
-    def _call_each(
-        self, names: Sequence[str], call: Callable[[AsyncNamedValues, str], Awaitable[T]]
-    ) -> Sequence[T]:
-        """Make concurrent calls, which share their messages and their rounds of the log."""
-
-        async def run(some: Sequence[str], values: AsyncNamedValues) -> Sequence[T]:
-            results = await asyncio.gather(*(call(values, x) for x in some), return_exceptions=True)
-            checked = []
-            for result in results:
-                if isinstance(result, BaseException):
-                    raise result
-                checked.append(result)
-            return checked
-
-        found: Sequence[T] = ()
-        for first in range(0, len(names), _CALLS_MAX):
-            some = names[first : first + _CALLS_MAX]
-            found = [*found, *self._call(some[0], partial(run, some), self._timeout_s)]
-        return found
 
     def _call(
         self, name: str, call: Callable[[AsyncNamedValues], Awaitable[T]], timeout_s: float

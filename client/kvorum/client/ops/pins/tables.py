@@ -17,7 +17,7 @@ from typing import Final, NamedTuple, Protocol, TypeVar
 
 import msgspec
 
-from kvorum.client.cluster.attempts import attempts_at, first_success
+from kvorum.client.cluster.attempts import all_results, attempts_at, first_success
 from kvorum.client.config.policy import Consistency, NamespacePolicy, Tier
 from kvorum.client.ops.async_driver import AsyncDriver
 from kvorum.client.ops.named import NamedValueOps, prepare_put
@@ -136,11 +136,8 @@ async def _read_all(namespace: str, driver: AsyncDriver) -> list[Entry]:
     entries: list[Entry] = []
     for first in range(0, len(stores), _READS_MAX):
         some = stores[first : first + _READS_MAX]
-        reads = (_read(store, namespace, driver) for store in some)
-        records = await asyncio.gather(*reads, return_exceptions=True)
+        records = await all_results(_read(store, namespace, driver) for store in some)
         for store, record in zip(some, records, strict=True):
-            if isinstance(record, BaseException):
-                raise record
             entries += [Entry(store, name, pin) for name, pin in record.pins.items()]
     return entries
 
