@@ -233,18 +233,16 @@ class Plugin:
 
     def _probe(self) -> None:
         started = self._started
-        software = SoftwareEngine(workers=1)
         passed = False
         try:
             started.thread.call(
-                lambda: selftest.check(started.engine, started.capabilities, software),
+                lambda: selftest.check(started.engine, started.capabilities),
                 time.monotonic() + self._settings.start_s,
             )
             passed = True
         except Exception as error:  # noqa: BLE001  # whatever a plug-in raises
             _LOG.warning("offload engine still fails: engine=%s: %s", self.name, error)
         finally:
-            software.close()
             with self._lock:
                 self._stats.probes += 1
                 self._breaker.probe_ended(time.monotonic(), passed=passed)

@@ -30,6 +30,7 @@ BUILT_IN: Final[dict[str, Callable[[], OffloadEngine]]] = {
     "isal": IsalEngine,
 }
 _DETAIL_CHARS_MAX: Final = 300
+_MEMBERS: Final = tuple(name for name in vars(OffloadEngine) if not name.startswith("_"))
 
 
 class RefusalReason(enum.StrEnum):
@@ -146,18 +147,6 @@ def _instantiate(make: Callable[[], OffloadEngine], name: str) -> OffloadEngine:
     return engine
 
 
-_MEMBERS: Final = (
-    "capabilities",
-    "crc32c",
-    "compress",
-    "decompress",
-    "submit_crc32c",
-    "submit_compress",
-    "submit_decompress",
-    "close",
-)
-
-
 def _capabilities(engine: OffloadEngine, required: Collection[Algorithm]) -> Capabilities:
     try:
         capabilities: object = engine.capabilities
@@ -179,13 +168,10 @@ def _capabilities(engine: OffloadEngine, required: Collection[Algorithm]) -> Cap
 
 
 def _test(engine: OffloadEngine, capabilities: Capabilities) -> None:
-    software = SoftwareEngine(workers=1)
     try:
-        selftest.check(engine, capabilities, software)
+        selftest.check(engine, capabilities)
     except Exception as error:  # whatever a plug-in raises
         raise _RefusedError(RefusalReason.SELF_TEST_FAILED, _describe(error)) from error
-    finally:
-        software.close()
 
 
 def _close(name: str, engine: OffloadEngine) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+from contextlib import closing
 from typing import Final
 
 from kvorum.core.errors import ChecksumError, UnavailableError
@@ -29,7 +30,7 @@ def sample(size: int, seed: int = 0) -> bytes:
 _SAMPLES: Final = tuple(sample(size, size) for size in (0, 1, 63, 4_097, 65_536))
 
 
-def check(engine: OffloadEngine, capabilities: Capabilities, software: SoftwareEngine) -> None:
+def check(engine: OffloadEngine, capabilities: Capabilities) -> None:
     """Compare each declared algorithm with software.
 
     Raises:
@@ -38,10 +39,11 @@ def check(engine: OffloadEngine, capabilities: Capabilities, software: SoftwareE
     """
     if Algorithm.CRC32C in capabilities.algorithms:
         _check_crc32c(engine)
-    for algorithm in COMPRESSIONS:
-        if algorithm in capabilities.algorithms:
-            _check_round_trip(engine, algorithm, software)
-            _check_refusal(engine, algorithm, software)
+    with closing(SoftwareEngine(workers=1)) as software:
+        for algorithm in COMPRESSIONS:
+            if algorithm in capabilities.algorithms:
+                _check_round_trip(engine, algorithm, software)
+                _check_refusal(engine, algorithm, software)
 
 
 def _check_crc32c(engine: OffloadEngine) -> None:
