@@ -1,6 +1,6 @@
 """Write wire.json: one frame of every kind, as hex and field by field.
 
-    python tests/vectors/make_wire.py
+    python -m tests.vectors.make_wire
 
 An implementation in another language parses `frame` and must find `header` and `fields`, and packs
 these and must get `frame`. `docs/reference/wire.md` says what the fields are.

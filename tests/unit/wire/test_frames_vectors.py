@@ -10,9 +10,10 @@ from typing import Any
 
 import pytest
 
+from kvorum.wire.frames import header as header_module
 from kvorum.wire.frames.calls import parse_call
 from kvorum.wire.frames.errors import parse_error
-from kvorum.wire.frames.header import HEADER_BYTES, Flag, Header, Opcode, check_body, parse_header
+from kvorum.wire.frames.header import HEADER_BYTES, MODE, Header, Opcode, check_body, parse_header
 from kvorum.wire.frames.lookups import parse_lookup
 from kvorum.wire.frames.pulls import parse_file_pull, parse_pull
 from kvorum.wire.frames.reads import parse_parts, parse_read
@@ -97,5 +98,6 @@ def test_every_opcode_has_a_vector_and_is_documented() -> None:
     assert {vector["header"]["opcode"] for vector in VECTORS} == set(Opcode)
     for opcode in Opcode:
         assert f"| `{opcode.name}` | {opcode.value} |" in DOCUMENT
-    for flag in Flag:
-        assert f"| `{flag.name}` | {flag.value} |" in DOCUMENT
+    for bit in (1 << at for at in range(16) if not 1 << at & MODE):
+        names = [name for name, value in vars(header_module).items() if value == bit]
+        assert any(f"| `{name}` | {bit} |" in DOCUMENT for name in names), names

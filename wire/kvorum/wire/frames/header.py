@@ -50,86 +50,56 @@ class Opcode(enum.IntEnum):
     TALLY = 17
 
 
-class Flag(enum.IntFlag):
-    """Header flags; other bits are sent as 0 and ignored.
-
-    Attributes:
-        REPLY: the frame is a response.
-        LAST: the response ends with this frame. Also set in ERROR frames. In a CALL request:
-            the caller sends no more messages.
-        DESCRIBE: in LOOKUP: describe every block. In its response: block states follow.
-        FATAL: in ERROR: the connection closes after this frame.
-        FDS: file descriptors are attached to the frame's first byte as ancillary data.
-        LOCATE: in LOOKUP with DESCRIBE: return shared-memory locations if possible. In its
-            response: locations follow the states. In PULL: return locations for one-sided reads
-            if possible. In its response: the body has them, and there is no payload.
-        TRAILER: in a PUT: the checksums are at the end of the payload. In the AUTH response: the
-            node supports this for one whole block.
-        MODE: in LOOKUP: two bits for the `LookupMode`. In the AUTH response: both are set if the
-            node supports modes and QUIET.
-        QUIET: in LOOKUP with a mode, and in TALLY: send no response. In CALL: defer the
-            acknowledgement.
-        CALLS: in the AUTH response: the node supports CALL.
-        STRIPES: in the AUTH response: the node has room for connections that only speed up a
-            transfer.
-        STRONG_PUTS: in the AUTH response: the node accepts PUT for a strong namespace.
-        BATCH_TRAILERS: in the AUTH response: TRAILER is allowed for a window of any items.
-        TALLIES: in AUTH: the caller sends its results in TALLY, so its requests count as no hit,
-            miss or restored byte. In the response: the node supports this.
-        SUPPLY: in TALLY: the body ends with an engine's tokens. In the AUTH response: the node
-            supports this.
-        REPEATED: in LOOKUP: another replica was sent these blocks for the same prompt.
-        UNLEASE: in LOOKUP with the mode `PEEK`: the mode is `RELEASE` instead.
-        EACH_PART: in LOOKUP with LOCATE: locate each part of the present prefix, for copies only.
-            In its response: the locations have that form.
-        MULTIPLE: in STAGE: the node may grant a multiple of the size.
-        NODE_CHECKSUMS: in COMMIT of the eventual tier: the node computes the checksums as it
-            copies. In the AUTH response: the node supports this.
-    """
-
-    REPLY = 1
-    LAST = 2
-    DESCRIBE = 4
-    FATAL = 8
-    FDS = 16
-    LOCATE = 32
-    TRAILER = 64
-    MODE = 128 | 256
-    QUIET = 512
-    CALLS = 1024
-    STRIPES = 2048
-    STRONG_PUTS = 4096
-    BATCH_TRAILERS = 8192
-    TALLIES = 16384
-    SUPPLY = DESCRIBE
-    REPEATED = TALLIES
-    UNLEASE = 32768
-    NODE_CHECKSUMS = UNLEASE
-    MULTIPLE = UNLEASE
-    EACH_PART = TRAILER
-
-
-REPLY: Final = int(Flag.REPLY)
-LAST: Final = int(Flag.LAST)
-DESCRIBE: Final = int(Flag.DESCRIBE)
-FATAL: Final = int(Flag.FATAL)
-FDS: Final = int(Flag.FDS)
-LOCATE: Final = int(Flag.LOCATE)
-TRAILER: Final = int(Flag.TRAILER)
-MODE: Final = int(Flag.MODE)
+# Header flags; other bits are sent as 0 and ignored. They are no enum, whose members are slow.
+REPLY: Final = 1
+"""The frame is a response."""
+LAST: Final = 2
+"""The response ends with this frame. Also set in ERROR frames. In a CALL request: the caller sends
+no more messages."""
+DESCRIBE: Final = 4
+"""In LOOKUP: describe every block. In its response: block states follow."""
+FATAL: Final = 8
+"""In ERROR: the connection closes after this frame."""
+FDS: Final = 16
+"""File descriptors are attached to the frame's first byte as ancillary data."""
+LOCATE: Final = 32
+"""In LOOKUP with DESCRIBE: return shared-memory locations if possible. In its response: locations
+follow the states. In PULL: return locations for one-sided reads if possible. In its response: the
+body has them, and there is no payload."""
+TRAILER: Final = 64
+"""In a PUT: the checksums are at the end of the payload. In the AUTH response: the node supports
+this for one whole block."""
+MODE: Final = 128 | 256
+"""In LOOKUP: two bits for the `LookupMode`. In the AUTH response: both are set if the node supports
+modes and QUIET."""
 MODE_SHIFT: Final = 7
-QUIET: Final = int(Flag.QUIET)
-CALLS: Final = int(Flag.CALLS)
-STRIPES: Final = int(Flag.STRIPES)
-STRONG_PUTS: Final = int(Flag.STRONG_PUTS)
-BATCH_TRAILERS: Final = int(Flag.BATCH_TRAILERS)
-TALLIES: Final = int(Flag.TALLIES)
-SUPPLY: Final = int(Flag.SUPPLY)
-REPEATED: Final = int(Flag.REPEATED)
-UNLEASE: Final = int(Flag.UNLEASE)
-NODE_CHECKSUMS: Final = int(Flag.NODE_CHECKSUMS)
-MULTIPLE: Final = int(Flag.MULTIPLE)
-EACH_PART: Final = int(Flag.EACH_PART)
+QUIET: Final = 512
+"""In LOOKUP with a mode, and in TALLY: send no response. In CALL: defer the acknowledgement."""
+CALLS: Final = 1024
+"""In the AUTH response: the node supports CALL."""
+STRIPES: Final = 2048
+"""In the AUTH response: the node has room for connections that only speed up a transfer."""
+STRONG_PUTS: Final = 4096
+"""In the AUTH response: the node accepts PUT for a strong namespace."""
+BATCH_TRAILERS: Final = 8192
+"""In the AUTH response: TRAILER is allowed for a window of any items."""
+TALLIES: Final = 16384
+"""In AUTH: the caller sends its results in TALLY, so its requests count as no hit, miss or restored
+byte. In the response: the node supports this."""
+SUPPLY: Final = DESCRIBE
+"""In TALLY: the body ends with an engine's tokens. In the AUTH response: the node supports this."""
+REPEATED: Final = TALLIES
+"""In LOOKUP: another replica was sent these blocks for the same prompt."""
+UNLEASE: Final = 32768
+"""In LOOKUP with the mode `PEEK`: the mode is `RELEASE` instead."""
+NODE_CHECKSUMS: Final = UNLEASE
+"""In COMMIT of the eventual tier: the node computes the checksums as it copies. In the AUTH
+response: the node supports this."""
+MULTIPLE: Final = UNLEASE
+"""In STAGE: the node may grant a multiple of the size."""
+EACH_PART: Final = TRAILER
+"""In LOOKUP with LOCATE: locate each part of the present prefix, for copies only. In its response:
+the locations have that form."""
 
 NODE_FEATURES: Final = TRAILER | BATCH_TRAILERS | MODE | TALLIES | SUPPLY | NODE_CHECKSUMS
 """The flags in every node's AUTH response. A node that lacks one is too old."""
@@ -140,7 +110,7 @@ class Header(NamedTuple):
 
     Attributes:
         opcode: an `Opcode`, or an unknown number.
-        flags: `Flag` bits.
+        flags: bits such as `REPLY`.
         request_id: chosen by the caller and echoed in the response.
         epoch: the first 8 bytes, little-endian, of the sender's cluster map digest; 0 for any.
         incarnation: of the addressed or responding node; 0 for any.
