@@ -91,20 +91,12 @@ def test_non_contiguous_arrays_are_split_and_joined() -> None:
     sequence = wide[..., ::2]
     cut = HALF.split(sequence, 2)
     assert np.array_equal(cut, HALF.split(sequence.copy(), 2))
-    room = np.zeros_like(wide)
-    HALF.join(cut, room[..., ::2])
-    assert np.array_equal(room[..., ::2], sequence)
-    assert not room[..., 1::2].any()
+    assert np.array_equal(HALF.join(cut), sequence)
 
 
 def test_join_keeps_bits_and_never_converts_numbers() -> None:
     bits = noise((1, *HALF.shape), 2)
-    floats = np.zeros(HALF.sequence_shape(1), dtype=np.float16)
-    HALF.join(bits, floats)
-    assert np.array_equal(floats.view(np.uint16), HALF.join(bits))
-    back = np.zeros(HALF.sequence_shape(1), dtype=np.uint16)
-    HALF.join(bits.view(np.float16), back)
-    assert np.array_equal(back, HALF.join(bits))
+    assert np.array_equal(HALF.join(bits.view(np.float16)).view(np.uint16), HALF.join(bits))
 
 
 @pytest.mark.parametrize(
@@ -147,9 +139,6 @@ def test_another_shape_is_refused(shape: tuple[int, ...]) -> None:
     with pytest.raises(InvalidArgumentError) as caught:
         HALF.split(wrong, 2)
     assert (caught.value.field, "[4, 2, 2, 32, 8]" in caught.value.limit) == ("kv", True)
-    with pytest.raises(InvalidArgumentError) as caught:
-        HALF.join(np.zeros((2, *HALF.shape), dtype=np.float16), wrong)
-    assert caught.value.field == "into"
 
 
 @pytest.mark.parametrize(
@@ -159,14 +148,6 @@ def test_blocks_of_another_shape_are_rejected_not_broadcast(shape: tuple[int, ..
     with pytest.raises(InvalidArgumentError) as caught:
         HALF.join(np.zeros(shape, dtype=np.float16))
     assert caught.value.field == "blocks"
-
-
-def test_read_only_memory_is_refused() -> None:
-    out = np.zeros(HALF.sequence_shape(1), dtype=np.float16)
-    out.flags.writeable = False
-    with pytest.raises(InvalidArgumentError) as caught:
-        HALF.join(np.zeros((1, *HALF.shape), dtype=np.float16), out)
-    assert (caught.value.field, caught.value.limit) == ("into", "writable")
 
 
 @pytest.mark.parametrize(
