@@ -19,6 +19,7 @@ from typing import Final, NamedTuple, NoReturn
 from kvorum.client.config.settings import ClientSettings
 from kvorum.client.monitoring.stats import ClientStats
 from kvorum.client.transport.rpc import RpcClient, namespace_ref
+from kvorum.client.transport.wakeup import Wakeup
 from kvorum.client.types.metadata import ClusterMetadata, Prompt
 from kvorum.core import limits
 from kvorum.core.errors import IncarnationError, KvorumError
@@ -65,9 +66,7 @@ class BloomFilterCache:
         self._recent_lock = threading.Lock()
         self._bypass_until = 0.0
         self._epoch = 0
-        self._loop: asyncio.AbstractEventLoop | None = None
-        self._wakeup = asyncio.Event()
-        self._sleeping = False
+        self._wakeup = Wakeup()
 
     def is_absent(
         self, meta: ClusterMetadata, tokens: Prompt, extras: KeyExtras | None = None
@@ -94,8 +93,7 @@ class BloomFilterCache:
                 absent = False
             else:
                 absent = absent and key not in cached.bloom
-        if self._sleeping:
-            self._wake()
+        self._wakeup.notify()
         if not absent or now < self._bypass_until or key in self._recent_stores:
             return False
         self._stats.count_filtered()
@@ -123,34 +121,16 @@ class BloomFilterCache:
         """Drop all filters."""
         self._filters.clear()
 
-    def _wake(self) -> None:
-        self._sleeping = False
-        if self._loop is not None and not self._loop.is_closed():
-            self._loop.call_soon_threadsafe(self._wakeup.set)
-
     async def run(self, meta: Callable[[], ClusterMetadata | None]) -> NoReturn:
         """Refresh the filters that lookups need, until cancelled."""
-        self._loop = asyncio.get_running_loop()
         while True:
-            await self._wait_for_lookups()
+            self._evict_unused(time.monotonic() - self._age_s)
+            await self._wakeup.wait(lambda: self._last_used)
             current, size = meta(), 0
             if current is not None:
                 size = await self._refresh_all(current)
             rest_s = max(self._age_s / _POLLS, size / limits.FILTER_BYTES_PER_S)
             await asyncio.sleep(rest_s)
-
-    async def _wait_for_lookups(self) -> None:
-        """Evict unused filters, and sleep if there was no recent lookup."""
-        since = time.monotonic() - self._age_s
-        self._evict_unused(since)
-        if self._last_used:
-            return
-        self._filters.clear()
-        self._wakeup.clear()
-        self._sleeping = True
-        if not self._last_used:  # a lookup may have run before `_sleeping` was set
-            await self._wakeup.wait()
-        self._sleeping = False
 
     def _evict_unused(self, since: float) -> None:
         latest = sorted(self._last_used.copy().items(), key=lambda item: item[1], reverse=True)

@@ -31,6 +31,7 @@ from kvorum.client.config.settings import ClientSettings
 from kvorum.client.monitoring.stats import ClientStats
 from kvorum.client.transport.bulk.sessions import Transports
 from kvorum.client.transport.rpc import RpcClient
+from kvorum.client.transport.wakeup import wait_for_event
 from kvorum.client.types.metadata import ClusterMetadata
 from kvorum.core.errors import (
     ChecksumError,
@@ -217,9 +218,7 @@ class HealthProber:
             left_s = self._rpc.health.probe_at() - time.monotonic()
             if left_s <= 0:
                 return
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(None if left_s == math.inf else left_s):
-                    await woken.wait()
+            await wait_for_event(woken, None if left_s == math.inf else left_s)
 
     async def _probe(self, member: Member) -> None:
         health = self._rpc.health
@@ -581,9 +580,7 @@ class MetadataRefresher:
             async with self._attempted:
                 self._attempted.notify_all()
             # The backoff limits the refresh rate, however many errors arrive.
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(backoff.next_s()):
-                    await self._skip_backoff.wait()
+            await wait_for_event(self._skip_backoff, backoff.next_s())
             was_requested = await self._wait_for_refresh()
 
     async def _find(self) -> ClusterMetadata:
@@ -638,11 +635,7 @@ class MetadataRefresher:
         if self._bootstrap.suspects_rollback:
             return True
         wait_s = _HOME_REFRESH_S if self._bootstrap.homes.is_waiting else _REFRESH_S
-        try:
-            async with asyncio.timeout(wait_s):
-                return await self._refresh_requested.wait()
-        except TimeoutError:
-            return False
+        return await wait_for_event(self._refresh_requested, wait_s)
 
     def _record_error(self, error: KvorumError) -> None:
         if self.error is None or type(error) is not type(self.error):

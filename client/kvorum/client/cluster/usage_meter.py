@@ -21,6 +21,7 @@ from dataclasses import replace
 from typing import Any, Final, NamedTuple, NoReturn, TypeAlias
 
 from kvorum.client.transport.rpc import RpcClient
+from kvorum.client.transport.wakeup import Wakeup
 from kvorum.client.types.metadata import ClusterMetadata
 from kvorum.client.types.results import Hit, LocatedBlock
 from kvorum.core import limits
@@ -105,9 +106,7 @@ class UsageMeter:
         self._sequences = itertools.count(1)
         self._unconfirmed: usage_pb2.ReportUsageRequest | None = None
         self._node = random.randrange(1 << 16)  # noqa: S311  # spreads load
-        self._loop: asyncio.AbstractEventLoop | None = None
-        self._recorded = asyncio.Event()
-        self._is_idle = True
+        self._wakeup = Wakeup()
         self._has_warned = False
 
     def record_fetch(self, hit: Hit, blocks: int, layers: tuple[int, int] | None) -> None:
@@ -142,7 +141,7 @@ class UsageMeter:
         with self._lock:
             self._engine = engine
             self._is_engine_due = True
-            self._wake()
+            self._wakeup.notify()
 
     def set_buffer_reason(self, reason: str) -> None:
         """Send this with every report of the engine from now on, and a change at once."""
@@ -150,13 +149,13 @@ class UsageMeter:
             if reason != self._buffer_reason:
                 self._buffer_reason = reason
                 self._is_engine_due = True
-                self._wake()
+                self._wakeup.notify()
 
     def record_account(self, counts: Mapping[str, int]) -> None:
         """Add to the account of the engine that has been described."""
         with self._lock:
             self._account.update(counts)
-            self._wake()
+            self._wakeup.notify()
 
     def _add(self, blocks: BilledBlocks, first: int, end: int, continued: bool) -> None:
         if not self._enabled:
@@ -175,13 +174,7 @@ class UsageMeter:
         self._held_blocks += count or 1
         if self._held_blocks > HELD_BLOCKS_MAX:
             self._match_hot_pool()
-        self._wake()
-
-    def _wake(self) -> None:
-        if self._is_idle and self._loop is not None:
-            self._is_idle = False
-            with contextlib.suppress(RuntimeError):  # the loop is closed
-                self._loop.call_soon_threadsafe(self._recorded.set)
+        self._wakeup.notify()
 
     def _match_hot_pool(self) -> None:
         """Turn the deliveries into spans. The caller holds the lock."""
@@ -215,13 +208,10 @@ class UsageMeter:
 
     async def run(self) -> NoReturn:
         """Report until cancelled. Sleeps while there is no usage."""
-        self._loop = asyncio.get_running_loop()
         while True:
-            with self._lock:
-                self._recorded.clear()
-                self._is_idle = is_idle = not self._has_usage
-            if is_idle:
-                await self._wait_for_news()
+            repeat_s = REPEAT_INTERVAL_S if self._buffer_reason else None
+            if not await self._wakeup.wait(lambda: self._has_usage, repeat_s):
+                self._is_engine_due = True
             if not self._hot_version:
                 with contextlib.suppress(KvorumError):
                     await self._refresh_hot_pool()
@@ -230,13 +220,6 @@ class UsageMeter:
             await asyncio.sleep(REPORT_INTERVAL_S * random.uniform(0.5, 1.0))  # noqa: S311  # jitter
             await self._try_report()
             self._log_dropped()
-
-    async def _wait_for_news(self) -> None:
-        try:
-            async with asyncio.timeout(REPEAT_INTERVAL_S if self._buffer_reason else None):
-                await self._recorded.wait()
-        except TimeoutError:
-            self._is_engine_due = True
 
     async def close(self, meta: ClusterMetadata | None) -> None:
         """Send the remaining usage with this metadata, after `run` has ended. Never raises."""

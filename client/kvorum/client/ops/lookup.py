@@ -7,7 +7,6 @@ of its prefix on all replicas, is sent from here for both clients.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import logging
 import time
 from collections import deque
@@ -23,6 +22,7 @@ from kvorum.client.transport.bulk.lookup import lookup, lookup_all
 from kvorum.client.transport.bulk.sessions import Transports
 from kvorum.client.transport.errors import parse_miss_reason
 from kvorum.client.transport.lookup_messages import LookupQuery, LookupResponse
+from kvorum.client.transport.wakeup import Wakeup
 from kvorum.client.types.metadata import ClusterMetadata
 from kvorum.client.types.results import Hit, NodeLease
 from kvorum.core import limits
@@ -74,9 +74,7 @@ class LookupRunner:
         self._rpc, self._bulk = transports
         self._health = planner.health
         self._planner = planner
-        self._loop: asyncio.AbstractEventLoop | None = None
-        self._wakeup = asyncio.Event()
-        self._is_idle = False
+        self._wakeup = Wakeup()
 
     async def run(
         self, plan: LookupPlan, chain: Chain, budget: LookupBudget, tried: Collection[str] = ()
@@ -107,20 +105,12 @@ class LookupRunner:
         if not plan.has_follow_up:
             return
         self._planner.follow_ups.append(plan)
-        if self._is_idle and self._loop is not None:
-            self._is_idle = False
-            with contextlib.suppress(RuntimeError):  # the loop is closed
-                self._loop.call_soon_threadsafe(self._wakeup.set)
+        self._wakeup.notify()
 
     async def run_follow_ups(self) -> NoReturn:
         """Send the queued requests every `FOLLOW_UP_DELAY_S`, until cancelled."""
-        self._loop = asyncio.get_running_loop()
         while True:
-            self._wakeup.clear()
-            self._is_idle = True
-            if not self._planner.follow_ups:
-                await self._wakeup.wait()
-            self._is_idle = False
+            await self._wakeup.wait(lambda: self._planner.follow_ups)
             await asyncio.sleep(FOLLOW_UP_DELAY_S)
             await self.send_follow_ups()
 

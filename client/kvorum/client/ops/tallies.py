@@ -23,6 +23,7 @@ from kvorum.client.ops.calls import FetchCall, LookupCall
 from kvorum.client.transport.bulk.exchange import run_on_connection
 from kvorum.client.transport.bulk.sessions import Transports
 from kvorum.client.transport.rpc import namespace_ref
+from kvorum.client.transport.wakeup import Wakeup
 from kvorum.client.types.metadata import ClusterMetadata
 from kvorum.client.types.results import FetchOutcome, Hit
 from kvorum.core import limits
@@ -58,7 +59,7 @@ _ANY_NODE: Final = ""
 class TallySender:
     """The unsent results of one client. The `record` methods are thread-safe and do no I/O.
 
-    `_lock` guards `_tallies` and `_is_idle`.
+    `_lock` guards `_tallies`.
     """
 
     def __init__(
@@ -75,9 +76,7 @@ class TallySender:
             self._frame_bytes, self._layers = layout.frame_bytes, layout.layers
         self._lock = threading.Lock()
         self._tallies = defaultdict[str, Tally](Tally)
-        self._is_idle = False
-        self._loop: asyncio.AbstractEventLoop | None = None
-        self._recorded = asyncio.Event()
+        self._wakeup = Wakeup()
         self._sending: set[asyncio.Task[None]] = set()
 
     def record_lookup(self, call: LookupCall, hit: Hit) -> None:
@@ -105,8 +104,7 @@ class TallySender:
                 self._tallies[node].hit_blocks += count
             if len(blocks) < call.blocks:
                 self._add_misses(call, hit)
-            if self._is_idle:
-                self._wake()
+        self._wakeup.notify()
 
     def _record_at_home(self, meta: ClusterMetadata, call: LookupCall, hit: Hit) -> None:
         with self._lock:
@@ -115,8 +113,7 @@ class TallySender:
             tally.edge_blocks += sum([meta.is_remote(block.nodes) for block in hit.blocks])
             if missed := call.blocks - len(hit.blocks):
                 tally.add_misses(hit.reason or MissReason.NEVER_STORED, missed)
-            if self._is_idle:
-                self._wake()
+        self._wakeup.notify()
 
     def _add_misses(self, call: LookupCall, hit: Hit) -> None:
         reason, left = hit.reason or MissReason.NEVER_STORED, call.blocks - len(hit.blocks)
@@ -156,8 +153,7 @@ class TallySender:
             if located_blocks:
                 tally.located_blocks += located_blocks
                 tally.located_bytes += size_bytes
-            if self._is_idle:
-                self._wake()
+        self._wakeup.notify()
 
     def record_supply(self, tokens: Mapping[Source, int], prompt_tokens: int | None) -> None:
         """Count the tokens that an engine has loaded for a prompt, once for all its ranks.
@@ -173,24 +169,12 @@ class TallySender:
             counts.append(("prompt_tokens", prompt_tokens))
         with self._lock:
             self._tallies[meta.home.name if meta.home else _ANY_NODE].add_supply(counts)
-            if self._is_idle:
-                self._wake()
-
-    def _wake(self) -> None:
-        self._is_idle = False
-        if self._loop is not None:
-            with contextlib.suppress(RuntimeError):  # the loop is closed
-                self._loop.call_soon_threadsafe(self._recorded.set)
+        self._wakeup.notify()
 
     async def run(self) -> NoReturn:
         """Send tallies until cancelled, after which `close` must follow. Sleeps without any."""
-        self._loop = asyncio.get_running_loop()
         while True:
-            with self._lock:
-                self._recorded.clear()
-                self._is_idle = is_idle = not self._tallies
-            if is_idle:
-                await self._recorded.wait()
+            await self._wakeup.wait(lambda: self._tallies)
             meta = self._meta()
             delay_s = DELAY_S if meta is None or meta.home is None else HOME_DELAY_S
             await asyncio.sleep(delay_s)

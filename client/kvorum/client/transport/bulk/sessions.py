@@ -16,6 +16,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Final, NamedTuple, NoReturn
 
 from kvorum.client.transport.rpc import RpcClient
+from kvorum.client.transport.wakeup import wait_for_event
 from kvorum.core import limits
 from kvorum.core.errors import KvorumError
 from kvorum.placement.topology import Member
@@ -231,11 +232,7 @@ class BulkTransport:
     async def wait_ready(self, timeout_s: float) -> None:
         """Wait up to `timeout_s` for the first session attempt with every node."""
         if self.enabled:
-            try:
-                async with asyncio.timeout(timeout_s):
-                    await self._first_round_done.wait()
-            except TimeoutError:
-                return
+            await wait_for_event(self._first_round_done, timeout_s)
 
     async def run(self) -> NoReturn:
         """Open and renew sessions, and release the memory of dead nodes, until cancelled."""
@@ -285,11 +282,7 @@ class BulkTransport:
     async def _wait_for_work(self) -> None:
         times = [pool.hello_at for pool in self._pools.values() if not pool.hello_running]
         wait_s = max(min(times) - time.monotonic(), 0.0) if times else None
-        try:
-            async with asyncio.timeout(wait_s):
-                await self._wakeup.wait()
-        except TimeoutError:
-            return
+        await wait_for_event(self._wakeup, wait_s)
 
     async def _open(self, pool: ConnectionPool, member: Member) -> None:
         try:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import logging
 import random
 import threading
@@ -17,6 +16,7 @@ from kvorum.client.api.sync import Client
 from kvorum.client.engines.shared.audit.hit_blocks import HitBlocks
 from kvorum.client.lowlevel import access
 from kvorum.client.lowlevel.audit_calls import SHARE_S, AuditCalls
+from kvorum.client.transport.wakeup import wait_for_event
 from kvorum.core.audit.ledger import HEARTBEAT_S, OPINIONS_MAX, Ledger, Opinion, Report
 from kvorum.core.audit.rules import DISPUTES_MAX, awaits_report
 from kvorum.core.errors import (
@@ -144,9 +144,7 @@ class AuditLink:
                 backoff.reset()
                 is_awaited = awaits_report(self.ledger, self._totals.engine)
                 wait_s = _AWAITED_REPORT_S if is_awaited else HEARTBEAT_S
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(wait_s):
-                    await self._report_due.wait()
+            await wait_for_event(self._report_due, wait_s)
 
     async def _send_report(self) -> None:
         opinions = tuple(self._unsent)
