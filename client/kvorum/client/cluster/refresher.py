@@ -53,7 +53,7 @@ from kvorum.core.lookups.miss_reason import MissReason
 from kvorum.core.pacing.backoff import Backoff
 from kvorum.placement.edges import EdgeMap
 from kvorum.placement.mirrors import MirrorPlan
-from kvorum.placement.topology import ClusterMap, Member
+from kvorum.placement.topology import Member
 from kvorum.v1 import cluster_pb2
 from kvorum.v1.context import request_context
 from kvorum.v1.mirrors import parse_mirrors
@@ -304,6 +304,7 @@ class MetadataRefresher:
         self._rpc = rpc
         self._bulk = transports.bulk
         self._bootstrap = Bootstrap(target, rpc, settings)
+        self.discovery = self._bootstrap.discovery
         self._bulk.on_session = self._bootstrap.homes.check_transport
         self.filters = BloomFilterCache(rpc, settings, stats)
         self.usage = UsageMeter(
@@ -491,14 +492,6 @@ class MetadataRefresher:
             return await self.refresh(wait_s)
         return await self.get(max(deadline - time.monotonic(), 0.0), is_write=is_write)
 
-    async def fetch_topology(self) -> cluster_pb2.GetTopologyResponse:
-        """Fetch the raw cluster map."""
-        return await self._bootstrap.discovery.fetch_topology(self.meta)
-
-    async def current_map(self) -> tuple[ClusterMap, bytes]:
-        """Fetch and validate the cluster map and its digest; works without the namespace."""
-        return await self._bootstrap.discovery.current(self.meta)
-
     async def close(self) -> None:
         """Stop the background task and fail all waiters."""
         self.meta = None
@@ -647,9 +640,7 @@ class MetadataRefresher:
     async def _on_topology(self, response: cluster_pb2.GetTopologyResponse) -> None:
         """Install a map from the watcher."""
         if self.meta is not None and response.map_digest == self.meta.map_digest:
-            await self._install(
-                replace(self.meta, map=self._bootstrap.discovery.validated_map(response))
-            )
+            await self._install(replace(self.meta, map=self.discovery.validated_map(response)))
 
     def _on_hot_slots(self, slots: Collection[int], mirrors: MirrorPlan) -> None:
         meta, hot = self.meta, frozenset(slots)
@@ -664,7 +655,7 @@ class MetadataRefresher:
 
     def _with_edges(self, meta: ClusterMetadata) -> ClusterMetadata:
         uses_edges = not (meta.strong or meta.local or meta.home or meta.members_only)
-        listed = self._bootstrap.discovery.validated_edges(self._offload) if uses_edges else ()
+        listed = self.discovery.validated_edges(self._offload) if uses_edges else ()
         edges = {edge.name: edge for edge in listed if not meta.map.has_member(edge.name)}
         share = self._offload.share
         offload = EdgeMap(share, tuple(edges.values())) if edges and share > 0 else None

@@ -115,9 +115,10 @@ class NamespacePolicy(_Arguments):
     host_lease_s: float = setting(0.0, DURATION, 0, limits.HOST_LEASE_S_MAX)
 
     def __post_init__(self) -> None:
-        object.__setattr__(self, "tier", _one_of(Tier, self.tier, "tier"))
+        object.__setattr__(self, "tier", _one_of(Tier, self.tier, "policy.tier"))
         if self.locality is not None:
-            object.__setattr__(self, "locality", _one_of(Locality, self.locality, "locality"))
+            locality = _one_of(Locality, self.locality, "policy.locality")
+            object.__setattr__(self, "locality", locality)
         object.__setattr__(self, "codec", codec_policy_of(self.codec, "policy.codec"))
         check_fields(self, "policy.")
         if self.host_lease_s:
@@ -186,13 +187,13 @@ def locality_of(message: namespace_pb2.NamespacePolicy) -> Locality:
     return Locality.HOST if message.on_hosts else Locality.SPREAD
 
 
-def _one_of(kind: type[OneT], value: str, name: str) -> OneT:
+def _one_of(kind: type[OneT], value: str, field: str) -> OneT:
     try:
         return kind(value)
     except ValueError as error:
         raise InvalidArgumentError(
-            f"{name} is {shown(value)}",
-            field=f"policy.{name}",
+            f"{field.rpartition('.')[2]} is {shown(value)}",
+            field=field,
             limit=" or ".join(one.value for one in kind),
         ) from error
 
@@ -225,11 +226,4 @@ def check_consistency(value: Consistency | str) -> Consistency:
     """Parse a consistency; raises `InvalidArgumentError` for an unknown one."""
     if value is _USUAL:  # saves the 0.3 us of an enum call
         return _USUAL
-    try:
-        return Consistency(value)
-    except ValueError as error:
-        raise InvalidArgumentError(
-            f"consistency is {shown(value)}",
-            field="consistency",
-            limit=" or ".join(one.value for one in Consistency),
-        ) from error
+    return _one_of(Consistency, value, "consistency")

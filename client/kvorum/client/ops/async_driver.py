@@ -559,12 +559,12 @@ class AsyncDriver:
 
     async def topology(self) -> Topology:
         """Fetch the current cluster map."""
-        return to_topology(await self._refresher.fetch_topology())
+        return to_topology(await self._refresher.discovery.fetch_topology(self._refresher.meta))
 
     async def status(self) -> list[NodeStatus]:
         """Return the status of every node; works without the namespace."""
         await self.tallies.flush()
-        cluster_map, digest = await self._refresher.current_map()
+        cluster_map, digest = await self._refresher.discovery.current(self._refresher.meta)
         return await node_statuses(self.rpc, cluster_map, digest, self._settings.call_deadline_s)
 
     async def close(self) -> None:

@@ -329,11 +329,6 @@ def check_layers(
     return begin, end
 
 
-def check_first_block(first_block: int, blocks: int) -> int:
-    """Validate the first block of a store against the number of full blocks."""
-    return check_integer(first_block, 0, blocks, "first_block")
-
-
 class CallValidator:
     """Builds call objects from the arguments of `AsyncClient` and `Client` methods."""
 
@@ -406,7 +401,7 @@ class CallValidator:
         """Validate a store and open its source."""
         array = token_array(tokens)
         blocks = array.size // self._fingerprint.block_tokens
-        first_block = check_first_block(first_block, blocks)
+        first_block = check_integer(first_block, 0, blocks, "first_block")
         source = open_source(kv, self._fingerprint, blocks - first_block)
         count = blocks - first_block
         limit_s = self.store_deadline_s(sum(source.frame_sizes(0)) * count if count > 1 else 0)

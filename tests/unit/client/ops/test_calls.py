@@ -42,7 +42,12 @@ BAD: list[tuple[str, Callable[[], object]]] = [
     ("layers", lambda: calls.check_layers((2, 2), ONE)),
     ("layers", lambda: calls.check_layers((-1, 2), ONE)),
     ("layers", lambda: calls.check_layers((0, 1), build(layout="opaque"))),
-    ("first_block", lambda: calls.check_first_block(3, 2)),
+    (
+        "first_block",
+        lambda: calls.CallValidator("n", ONE, ClientSettings(), None).store(
+            [1], [], 1, None, overwrite=False
+        ),
+    ),
     ("token", lambda: call_metadata("")),
     ("token", lambda: call_metadata("new\nline")),
     ("tls.key", lambda: Tls(cert=b"c")),

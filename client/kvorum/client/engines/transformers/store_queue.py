@@ -11,7 +11,7 @@ import threading
 import time
 from collections import Counter, deque
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Final
 
 from kvorum.core.errors import InternalError, InvalidArgumentError, KvorumError
@@ -91,16 +91,7 @@ class StoreQueue:
     def stats(self) -> StoreStats:
         """A copy of the counters."""
         with self._changed:
-            now = self._stats
-            return StoreStats(
-                queued=now.queued,
-                dropped=now.dropped,
-                stored=now.stored,
-                already_stored=now.already_stored,
-                staged=now.staged,
-                refused=now.refused,
-                failures=Counter(now.failures),
-            )
+            return replace(self._stats, failures=self._stats.failures.copy())
 
     @property
     def drain_timeout_s(self) -> float:
