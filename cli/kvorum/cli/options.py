@@ -25,14 +25,6 @@ from kvorum.tools.connection import ConnectionOptions
 from kvorum.tools.errors import FileError, UsageError
 from kvorum.tools.inputs import read_cluster_file, read_file
 
-__all__ = [
-    "ENDPOINTS_DEFAULT",
-    "PORT_DEFAULT",
-    "ConnectionOptions",
-    "common_options",
-    "connection_options",
-]
-
 PORT_DEFAULT: Final = environment.LOCAL_PORT
 ENDPOINTS_DEFAULT: Final = ",".join(environment.LOCAL_ENDPOINTS)
 """The default endpoints of `kvorum up`."""
@@ -49,11 +41,14 @@ _CONNECTION_FLAGS: Final = tuple(
 
 
 def connection_options(function: FunctionT, *, optional: bool = False) -> FunctionT:
-    """Add the connection flags, passed to the command as `connection`.
+    """Add `common_options` and the connection flags, passed to the command as `connection`.
 
     If `optional`, that is None unless the command line itself names endpoints.
     """
+    return _connection_flags(common_options(function), optional=optional)
 
+
+def _connection_flags(function: FunctionT, *, optional: bool = False) -> FunctionT:
     @click.option(
         "--endpoints",
         "--endpoint",
@@ -192,23 +187,23 @@ def _listens(node: str) -> bool:
 
 
 def admin_options(function: FunctionT) -> FunctionT:
-    """Add `--admin-token` and `--cluster`, which set the token in `connection`."""
-    return _token_options(function, required=True)
+    """Like `connection_options`, with `--admin-token` and `--cluster`, which set the token."""
+    return _connection_flags(_token_flags(function, required=True))
 
 
 def observer_options(function: FunctionT) -> FunctionT:
     """Like `admin_options`, for a command that also accepts a tenant's token."""
-    return _token_options(function, required=False)
+    return _connection_flags(_token_flags(function, required=False))
 
 
 def status_options(function: FunctionT) -> FunctionT:
     """Like `observer_options`, but fall back to the tenant's token if the admin token fails."""
-    return _token_options(function, required=False, falls_back=True)
+    return _connection_flags(_token_flags(function, required=False, falls_back=True))
 
 
 def tenant_options(function: FunctionT) -> FunctionT:
-    """Add `--tenant` and the admin token's flags. Only with `--tenant` is that token used."""
-    as_operator = observer_options(function)
+    """Like `observer_options`, with `--tenant`. Only with that is the admin token used."""
+    as_operator = _token_flags(function, required=False)
 
     @click.option("--tenant", default="", help="Act for this tenant, with the admin token.")
     @functools.wraps(as_operator)
@@ -217,7 +212,7 @@ def tenant_options(function: FunctionT) -> FunctionT:
         result: object = as_operator(**(flags | unused))
         return result
 
-    return wrapped  # type: ignore[return-value]  # click calls it with the flags' names
+    return _connection_flags(wrapped)  # type: ignore[return-value]  # click calls it with the flags' names
 
 
 def acting_options(function: FunctionT) -> FunctionT:
@@ -234,7 +229,9 @@ def acting_options(function: FunctionT) -> FunctionT:
     return tenant_options(wrapped)  # type: ignore[return-value]  # as above
 
 
-def _token_options(function: FunctionT, *, required: bool, falls_back: bool = False) -> FunctionT:
+def _token_flags(function: FunctionT, *, required: bool, falls_back: bool = False) -> FunctionT:
+    function = common_options(function)  # first, so that the help lists them last
+
     @click.option(
         "--admin-token",
         envvar="KVORUM_ADMIN_TOKEN",

@@ -59,7 +59,7 @@ def test_quota_flag_is_parsed_as_a_size(text: str, size: int) -> None:
 def token_of(*args: str) -> str | None:
     @click.command()
     @connection_options
-    def command(connection: ConnectionOptions) -> str | None:
+    def command(connection: ConnectionOptions, **_: object) -> str | None:
         return connection.token
 
     return command.main(["--endpoint", "127.0.0.1:1", *args], standalone_mode=False)

@@ -10,8 +10,8 @@ from typing import Any, Final
 import click
 
 from kvorum.cli.groups import Group
-from kvorum.cli.options import common_options, mounted_token, tenant_token
-from kvorum.cli.output import is_terminal, print_json, print_result
+from kvorum.cli.options import mounted_token, tenant_token
+from kvorum.cli.output import common_options, is_terminal, print_json, print_result
 from kvorum.cli.parameters import SIZE, duration
 from kvorum.cli.plots import plot_option
 from kvorum.core.errors import TooLargeError

@@ -6,8 +6,7 @@ from pathlib import Path
 
 import click
 
-from kvorum.cli.options import common_options
-from kvorum.cli.output import print_result
+from kvorum.cli.output import common_options, print_result
 from kvorum.client.history import History, Report, read_histories
 from kvorum.client.history.check import judge
 from kvorum.client.history.linearizability import STEPS_MAX

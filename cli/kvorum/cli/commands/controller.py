@@ -9,7 +9,7 @@ import socket
 
 import click
 
-from kvorum.cli.options import common_options
+from kvorum.cli.output import common_options
 from kvorum.cli.signals import until_signal
 from kvorum.node.runtime.logs import use_json_logs
 from kvorum.tools.kubernetes.probes import serve_probes

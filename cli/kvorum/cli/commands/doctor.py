@@ -13,7 +13,7 @@ from typing import Any, Final
 import click
 from click.core import ParameterSource
 
-from kvorum.cli.options import common_options, connection_options
+from kvorum.cli.options import connection_options
 from kvorum.cli.output import print_result
 from kvorum.client import ClientSettings, Tls
 from kvorum.client.admin.hosts import HostInfo, list_hosts
@@ -68,7 +68,6 @@ class _Command(click.Command):
     help="With --vllm, the Python of an earlier vLLM release: it stores, and this one loads.",
 )
 @connection_options
-@common_options
 def command(
     *,
     vllm_arguments: tuple[str, ...],

@@ -6,7 +6,7 @@ from typing import Final
 
 import click
 
-from kvorum.cli.options import common_options, connection_options, observer_options
+from kvorum.cli.options import observer_options
 from kvorum.cli.output import print_result
 from kvorum.cli.parameters import duration
 from kvorum.tools.connection import ConnectionOptions, run_admin
@@ -32,9 +32,7 @@ _WAIT_S_MAX: Final = 86_400.0
     default=0.0,
     help="Wait up to this long for the checks to pass, such as 10m.",
 )
-@connection_options
 @observer_options
-@common_options
 def command(
     *,
     names: tuple[str, ...],

@@ -16,13 +16,8 @@ from typing import Any, Final
 import click
 
 from kvorum.cli.commands.autoscale.options import read_settings, settings_flags
-from kvorum.cli.options import (
-    ENDPOINTS_DEFAULT,
-    PORT_DEFAULT,
-    common_options,
-    drives_option,
-)
-from kvorum.cli.output import print_json, print_result, unless_output_fails
+from kvorum.cli.options import ENDPOINTS_DEFAULT, PORT_DEFAULT, drives_option
+from kvorum.cli.output import common_options, print_json, print_result, unless_output_fails
 from kvorum.cli.parameters import SIZE, USERS, duration
 from kvorum.client.admin.api import AsyncAdmin
 from kvorum.core.errors import UnavailableError

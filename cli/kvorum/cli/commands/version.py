@@ -8,8 +8,7 @@ from importlib import metadata
 import click
 
 from kvorum import native
-from kvorum.cli.options import common_options
-from kvorum.cli.output import print_result
+from kvorum.cli.output import common_options, print_result
 from kvorum.core.limits import PROTOCOL_VERSION
 
 

@@ -9,7 +9,7 @@ from typing import Final
 import click
 import msgspec
 
-from kvorum.cli.options import common_options, connection_options, observer_options
+from kvorum.cli.options import observer_options
 from kvorum.cli.output import print_result
 from kvorum.cli.parameters import SIZE_PER_S
 from kvorum.client import AsyncAdmin
@@ -52,9 +52,7 @@ _THROTTLE_DEFAULT: Final = "128MiB"
     metavar="SIZE",
     help="Bytes per second; 0 for no limit.",
 )
-@connection_options
 @observer_options
-@common_options
 def command(  # noqa: PLR0913  # click gives each flag as an argument
     *,
     location: str,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import click
 
-from kvorum.cli.options import admin_options, common_options, connection_options
+from kvorum.cli.options import admin_options
 from kvorum.cli.output import print_result
 from kvorum.cli.parameters import duration
 from kvorum.core.limits import CALL_S_MAX
@@ -21,9 +21,7 @@ from kvorum.tools.errors import ExitCode
     default=0.0,
     help="Time allowed for the copies; 0 for the node's setting.",
 )
-@connection_options
 @admin_options
-@common_options
 def command(*, node: str, wait_s: float, connection: ConnectionOptions, as_json: bool) -> int:
     """Make NODE reject new work, transfer leadership and copy what only it holds to its peers.
 

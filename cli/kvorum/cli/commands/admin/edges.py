@@ -11,7 +11,7 @@ from kvorum.cli.commands.data.options import FileAddress, file_options
 from kvorum.cli.commands.data.pins import single_copy_text
 from kvorum.cli.commands.data.prompt_options import token_prompt
 from kvorum.cli.groups import Group
-from kvorum.cli.options import admin_options, common_options, connection_options
+from kvorum.cli.options import admin_options, connection_options
 from kvorum.cli.output import print_result
 from kvorum.cli.parameters import NUMBER
 from kvorum.client import AsyncAdmin
@@ -28,9 +28,7 @@ def command() -> None:
 
 
 @command.command("list")
-@connection_options
 @admin_options
-@common_options
 def list_all(*, connection: ConnectionOptions, as_json: bool) -> None:
     """List the edge nodes and the offloaded share."""
 
@@ -45,9 +43,7 @@ def list_all(*, connection: ConnectionOptions, as_json: bool) -> None:
 
 @command.command("offload")
 @click.argument("share", type=NUMBER.with_field("SHARE"))
-@connection_options
 @admin_options
-@common_options
 def offload(*, share: float, connection: ConnectionOptions, as_json: bool) -> None:
     """Have the edges serve reads of SHARE of the slots, such as 0.5 or 50%; 0 takes them back.
 
@@ -66,7 +62,6 @@ def offload(*, share: float, connection: ConnectionOptions, as_json: bool) -> No
 @click.option("--remove", is_flag=True, help="Unpin the prefix.")
 @file_options
 @connection_options
-@common_options
 def pin(*, remove: bool, naming: FileAddress, connection: ConnectionOptions, as_json: bool) -> None:
     """Protect a stored prefix, given as token ids, from eviction in the core and at the edges.
 

@@ -14,7 +14,7 @@ import click
 from kvorum.cli.commands.status.models import models_of, use_cells
 from kvorum.cli.commands.status.tenants import namespace_totals
 from kvorum.cli.groups import Group
-from kvorum.cli.options import acting_options, common_options, connection_options, tenant_options
+from kvorum.cli.options import acting_options, tenant_options
 from kvorum.cli.output import print_result
 from kvorum.cli.parameters import SIZE, duration
 from kvorum.client import AsyncAdmin, Consistency, Locality, NamespaceInfo, NamespacePolicy, Tier
@@ -47,9 +47,7 @@ def command() -> None:
 
 
 @command.command("list")
-@connection_options
 @tenant_options
-@common_options
 def list_all(*, tenant: str, connection: ConnectionOptions, as_json: bool) -> None:
     """List the tenant's namespaces, with their served names, engines, last use and size.
 
@@ -116,9 +114,7 @@ def _use_row(use: Mapping[str, Any]) -> tuple[str, ...]:
 
 @command.command("show")
 @click.argument("name")
-@connection_options
 @tenant_options
-@common_options
 def show(*, name: str, tenant: str, connection: ConnectionOptions, as_json: bool) -> None:
     """Show the use, the policy and the fingerprint of the namespace NAME."""
     name = resolve_namespace(connection, name, tenant)
@@ -190,9 +186,7 @@ def show(*, name: str, tenant: str, connection: ConnectionOptions, as_json: bool
     type=duration(HOST_LEASE_S_DEFAULT, HOST_LEASE_S_MAX),
     help="How long host nodes serve it without the members, and so may miss a delete; 10s to 24h.",
 )
-@connection_options
 @tenant_options
-@common_options
 def update(
     *,
     name: str,
@@ -294,9 +288,7 @@ def _check_flags(given: Mapping[str, Any], locality: str) -> None:
     metavar="NUMBER",
     help="Only if this is the current generation; 0 for any.",
 )
-@connection_options
 @acting_options
-@common_options
 def invalidate(
     *, name: str, if_generation: int, connection: ConnectionOptions, as_json: bool
 ) -> None:
@@ -312,9 +304,7 @@ def invalidate(
 @command.command("delete")
 @click.argument("name")
 @click.option("--yes", is_flag=True, help="Skip the confirmation.")
-@connection_options
 @acting_options
-@common_options
 def delete(*, name: str, yes: bool, connection: ConnectionOptions, as_json: bool) -> None:
     """Delete the namespace NAME with everything in it."""
     if not yes and (as_json or not sys.stdin.isatty()):

@@ -7,7 +7,7 @@ from dataclasses import asdict, replace
 import click
 
 from kvorum.cli.commands.status.command import check_admitted, cluster_prices
-from kvorum.cli.options import admin_options, common_options, connection_options
+from kvorum.cli.options import admin_options
 from kvorum.cli.output import print_result
 from kvorum.cli.parameters import GB_PRICE, HOUR_PRICE, NUMBER, RATE
 from kvorum.core.config.zone_prices import GB, PRICES_POLICY, ZonePrices
@@ -31,9 +31,7 @@ from kvorum.tools.errors import UsageError
     help="Share of the saved GPU cost that copies in other zones may spend, such as 10%.",
 )
 @click.option("--reset", is_flag=True, help="Return to the nodes' settings and the cluster file.")
-@connection_options
 @admin_options
-@common_options
 def command(
     *, reset: bool, connection: ConnectionOptions, as_json: bool, **changes: float | None
 ) -> None:

@@ -6,7 +6,7 @@ import click
 
 from kvorum.cli.commands.status.tenants import tenant_reports, tenant_table
 from kvorum.cli.groups import Group
-from kvorum.cli.options import admin_options, common_options, connection_options
+from kvorum.cli.options import admin_options
 from kvorum.cli.output import print_result
 from kvorum.cli.parameters import SIZE
 from kvorum.tools.connection import ConnectionOptions, run_admin
@@ -19,9 +19,7 @@ def command() -> None:
 
 
 @command.command("list")
-@connection_options
 @admin_options
-@common_options
 def list_all(*, connection: ConnectionOptions, as_json: bool) -> None:
     """List each tenant's quota, and its use of the memory and the drives of members and hosts."""
     quotas = run_admin(connection, lambda admin: admin.quotas())
@@ -32,9 +30,7 @@ def list_all(*, connection: ConnectionOptions, as_json: bool) -> None:
 @command.command("set")
 @click.argument("tenant")
 @click.argument("quota_bytes", metavar="SIZE", type=SIZE)
-@connection_options
 @admin_options
-@common_options
 def set_one(*, tenant: str, quota_bytes: int, connection: ConnectionOptions, as_json: bool) -> None:
     """Limit all namespaces of TENANT to SIZE per node, such as 8GiB; 0 removes the limit.
 

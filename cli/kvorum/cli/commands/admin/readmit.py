@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import click
 
-from kvorum.cli.options import admin_options, common_options, connection_options
+from kvorum.cli.options import admin_options
 from kvorum.cli.output import print_result
 from kvorum.tools.connection import ConnectionOptions, run_admin
 
@@ -19,9 +19,7 @@ from kvorum.tools.connection import ConnectionOptions, run_admin
     metavar="NUMBER",
     help="The new disk's incarnation, from the rejection shown by `kvorum status`.",
 )
-@connection_options
 @admin_options
-@common_options
 def command(
     *, node: str, group: str, incarnation: int, connection: ConnectionOptions, as_json: bool
 ) -> None:

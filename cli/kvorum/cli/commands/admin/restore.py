@@ -5,7 +5,7 @@ from __future__ import annotations
 import click
 import msgspec
 
-from kvorum.cli.options import admin_options, common_options, connection_options
+from kvorum.cli.options import admin_options
 from kvorum.cli.output import print_result
 from kvorum.client import AsyncAdmin
 from kvorum.tools.backup.format import read_manifest
@@ -23,9 +23,7 @@ from kvorum.tools.text import format_count
     is_flag=True,
     help="Give tenants the tokens that they have in the backup, and remove the other tenants.",
 )
-@connection_options
 @admin_options
-@common_options
 def command(
     *, location: str, replace_tenants: bool, connection: ConnectionOptions, as_json: bool
 ) -> None:

@@ -12,7 +12,7 @@ from typing import Any, Final, TypeVar
 import click
 
 from kvorum.cli.groups import Group
-from kvorum.cli.options import admin_options, common_options, connection_options
+from kvorum.cli.options import admin_options, connection_options
 from kvorum.cli.output import print_result
 from kvorum.cli.parameters import SIZE_PER_S, Parsed
 from kvorum.client import AsyncAdmin
@@ -65,9 +65,7 @@ def _plan_options(function: FunctionT) -> FunctionT:
         ),
         click.option("--dry-run", is_flag=True, help="Show the plan without starting it."),
         click.option("--wait", is_flag=True, help="Show progress until the plan has finished."),
-        connection_options,
         admin_options,
-        common_options,
     )
     for option in reversed(options):
         function = option(function)
@@ -76,7 +74,6 @@ def _plan_options(function: FunctionT) -> FunctionT:
 
 @command.command("list")
 @connection_options
-@common_options
 def list_all(*, connection: ConnectionOptions, as_json: bool) -> None:
     """List the shards with the slots that they own."""
     found = run_admin(connection, lambda admin: admin.shards.infos())
@@ -106,9 +103,7 @@ def remove(*, shards: Sequence[int], **options: Any) -> int:  # noqa: ANN401  # 
 
 @command.command("retire")
 @click.argument("shards", nargs=-1, required=True, type=_SHARD, metavar="SHARD...")
-@connection_options
 @admin_options
-@common_options
 def retire(*, shards: Sequence[int], connection: ConnectionOptions, as_json: bool) -> None:
     """Remove the members of each SHARD from the cluster; they exit. It must own no slots."""
 
@@ -132,9 +127,7 @@ def rebalance(**options: Any) -> int:  # noqa: ANN401  # see `_plan_options`
 
 @command.command("status")
 @click.option("--wait", is_flag=True, help="Show progress until the plan has finished.")
-@connection_options
 @admin_options
-@common_options
 def status(*, wait: bool, connection: ConnectionOptions, as_json: bool) -> int:
     """Show the progress of the latest plan."""
     moves = run_admin(connection, _followed if wait else lambda admin: admin.shards.moves())
@@ -144,9 +137,7 @@ def status(*, wait: bool, connection: ConnectionOptions, as_json: bool) -> int:
 
 @command.command("throttle")
 @click.argument("bytes_per_s", type=SIZE_PER_S.with_field("size"), metavar="SIZE")
-@connection_options
 @admin_options
-@common_options
 def throttle(*, bytes_per_s: int, connection: ConnectionOptions, as_json: bool) -> None:
     """Limit all copies together to SIZE bytes per second, such as 64MiB; 1TiB for no limit."""
     run_admin(connection, lambda admin: admin.shards.throttle(bytes_per_s))
@@ -156,9 +147,7 @@ def throttle(*, bytes_per_s: int, connection: ConnectionOptions, as_json: bool) 
 
 @command.command("cancel")
 @click.argument("batches", nargs=-1, type=click.IntRange(1), metavar="[BATCH...]")
-@connection_options
 @admin_options
-@common_options
 def cancel(*, batches: Sequence[int], connection: ConnectionOptions, as_json: bool) -> None:
     """Cancel each BATCH, or all batches, whose owner has not changed yet."""
     count = run_admin(connection, lambda admin: admin.shards.cancel(batches))

@@ -17,7 +17,7 @@ import click
 from kvorum.cli.commands.data.options import FileAddress, token_options
 from kvorum.cli.commands.data.prompt_options import token_prompt
 from kvorum.cli.groups import with_subcommands
-from kvorum.cli.options import admin_options, common_options, connection_options, observer_options
+from kvorum.cli.options import admin_options, observer_options
 from kvorum.cli.output import FunctionT, print_result
 from kvorum.client import AsyncAdmin
 from kvorum.client.admin.billing import DailyUsage
@@ -42,9 +42,7 @@ _DEFAULTS: Final = price_fields(PriceList())
 @click.option("--since", metavar="YYYY-MM-DD", help="The first UTC day.")
 @click.option("--until", metavar="YYYY-MM-DD", help="The last UTC day.")
 @click.option("--csv", "as_csv", is_flag=True, help="Print CSV, without a total.")
-@connection_options
 @observer_options
-@common_options
 def show(  # noqa: PLR0913  # one per flag
     *,
     tenant: str,
@@ -149,9 +147,7 @@ def _price_row(tenant: str, namespace: str, found: PriceList) -> dict[str, Any]:
 
 
 @click.command("prices")
-@connection_options
 @observer_options
-@common_options
 def list_prices(*, connection: ConnectionOptions, as_json: bool) -> None:
     """List the prices per token. The most specific list applies."""
     found = run_admin(connection, lambda admin: admin.billing.prices())
@@ -167,9 +163,7 @@ def list_prices(*, connection: ConnectionOptions, as_json: bool) -> None:
 @_schedule_option("step_tokens", "Tokens per step after them.")
 @_schedule_option("step_discount", "What each step adds to the discount.")
 @_schedule_option("steps_end_tokens", "Where the steps end; later tokens keep the last discount.")
-@connection_options
 @admin_options
-@common_options
 def set_prices(
     *,
     tenant: str,
@@ -194,9 +188,7 @@ def set_prices(
 
 @click.command("remove-price")
 @_price_scope
-@connection_options
 @admin_options
-@common_options
 def remove_prices(
     *, tenant: str, namespace: str, connection: ConnectionOptions, as_json: bool
 ) -> None:
@@ -222,9 +214,7 @@ _HOT_NAMESPACE: Final = click.option(
 
 
 @click.command("hot-pool")
-@connection_options
 @observer_options
-@common_options
 def list_hot(*, connection: ConnectionOptions, as_json: bool) -> None:
     """List the prefixes whose cached tokens are free."""
     rows = list(map(asdict, run_admin(connection, lambda admin: admin.billing.hot_prefixes())))
@@ -235,9 +225,7 @@ def list_hot(*, connection: ConnectionOptions, as_json: bool) -> None:
 @_hot_scope
 @_HOT_NAMESPACE
 @token_options
-@connection_options
 @admin_options
-@common_options
 def add_hot(
     *, name: str, tenant: str, naming: FileAddress, connection: ConnectionOptions, as_json: bool
 ) -> None:
@@ -265,9 +253,7 @@ def add_hot(
 @click.command("remove-hot")
 @_hot_scope
 @_HOT_NAMESPACE
-@connection_options
 @admin_options
-@common_options
 def remove_hot(
     *, name: str, tenant: str, namespace: str, connection: ConnectionOptions, as_json: bool
 ) -> None:

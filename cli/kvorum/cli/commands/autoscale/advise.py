@@ -16,8 +16,8 @@ from kvorum.autoscaler.cost import CostModel
 from kvorum.autoscaler.signals.estimator import Reading
 from kvorum.autoscaler.signals.source import SignalSource
 from kvorum.cli.commands.autoscale.options import read_settings, settings_flags
-from kvorum.cli.options import admin_options, connection_options
-from kvorum.cli.output import common_options, print_result
+from kvorum.cli.options import admin_options
+from kvorum.cli.output import print_result
 from kvorum.cli.parameters import duration
 from kvorum.cli.plots import plot_option
 from kvorum.core.errors import UnavailableError
@@ -45,9 +45,7 @@ _EVEN_SIZES_MAX: Final = 16
 )
 @plot_option("hit ratio and cost against shard count")
 @settings_flags
-@connection_options
 @admin_options
-@common_options
 def command(
     *,
     window_s: float,

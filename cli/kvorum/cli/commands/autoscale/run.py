@@ -14,7 +14,7 @@ from google.protobuf.json_format import MessageToDict
 from kvorum.autoscaler import service
 from kvorum.autoscaler.settings import ACTUATORS
 from kvorum.cli.commands.autoscale.options import read_settings, settings_flags
-from kvorum.cli.options import admin_options, common_options, connection_options
+from kvorum.cli.options import admin_options
 from kvorum.cli.output import print_result
 from kvorum.cli.signals import until_signal
 from kvorum.node.runtime.logs import use_json_logs
@@ -33,9 +33,7 @@ from kvorum.v1.autoscaler_state import STATE_POLICY, decode_state
 )
 @settings_flags
 @click.option("--parent-pid", type=int, help="Exit when this process is no longer the parent.")
-@connection_options
 @admin_options
-@common_options
 def run(
     *,
     actuator: str | None,
@@ -62,9 +60,7 @@ def run(
 
 
 @click.command("status")
-@connection_options
 @admin_options
-@common_options
 def status(*, connection: ConnectionOptions, as_json: bool) -> int:
     """Show the autoscaler's signals and latest decisions. Exits with 3 if none has run."""
     state = decode_state(run_admin(connection, lambda admin: admin.policies.get(STATE_POLICY)))
@@ -81,9 +77,7 @@ def status(*, connection: ConnectionOptions, as_json: bool) -> int:
 
 
 @click.command("reset")
-@connection_options
 @admin_options
-@common_options
 def reset(*, connection: ConnectionOptions, as_json: bool) -> None:
     """After the autoscaler was stopped, end its offload and tuning and delete its state."""
     run_admin(connection, service.reset)

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Final
 import click
 from click.core import ParameterSource
 
-from kvorum.cli.options import common_options, connection_options
+from kvorum.cli.options import connection_options
 from kvorum.cli.output import is_terminal, print_json, print_result
 from kvorum.cli.plots import plot_option
 from kvorum.tools.bench import ratios
@@ -102,7 +102,6 @@ _CRC: Final = {"both": (True, False), "on": (True,), "off": (False,)}
 @click.option("--check", is_flag=True, help="Exit with 1 if a performance target is missed.")
 @plot_option("the throughput")
 @partial(connection_options, optional=True)
-@common_options
 def command(  # noqa: PLR0913  # one per flag
     *,
     systems: tuple[str, ...],

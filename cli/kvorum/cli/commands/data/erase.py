@@ -9,7 +9,7 @@ from typing import Final
 
 import click
 
-from kvorum.cli.options import acting_options, common_options, connection_options
+from kvorum.cli.options import acting_options
 from kvorum.cli.output import print_result
 from kvorum.client import prompts
 from kvorum.tools.connection import ConnectionOptions
@@ -35,9 +35,7 @@ _USER_HINT: Final = (
     help='A file with the cache salt, or "-" for stdin. Line breaks at its end are ignored.',
 )
 @click.option("--store", expose_value=False, help="Not needed: every PromptStore is erased.")
-@connection_options
 @acting_options
-@common_options
 def command(
     *,
     user: str | None,

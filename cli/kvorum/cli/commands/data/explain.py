@@ -11,7 +11,7 @@ import click
 
 from kvorum.cli.commands.data.options import NAMESPACE_DEFAULT
 from kvorum.cli.commands.data.prompt_options import prompt_options, require_name_or_prompt
-from kvorum.cli.options import acting_options, common_options, connection_options
+from kvorum.cli.options import acting_options
 from kvorum.cli.output import print_result
 from kvorum.client import Client
 from kvorum.client.api.explain import Explanation, ReplicaView, explain
@@ -87,9 +87,7 @@ _HIT: Final = (
 @click.command("explain")
 @click.argument("name", required=False)
 @prompt_options
-@connection_options
 @acting_options
-@common_options
 def command(
     *, name: str | None, prompt: Prompt, connection: ConnectionOptions, as_json: bool
 ) -> int:

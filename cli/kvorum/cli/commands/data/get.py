@@ -7,7 +7,7 @@ import sys
 import click
 
 from kvorum.cli.commands.data.options import FileAddress, describe, file_options, overwrite_option
-from kvorum.cli.options import common_options, connection_options
+from kvorum.cli.options import connection_options
 from kvorum.cli.output import print_json
 from kvorum.tools.connection import ConnectionOptions
 from kvorum.tools.errors import UsageError
@@ -28,7 +28,6 @@ from kvorum.tools.text import format_size
 @overwrite_option
 @file_options
 @connection_options
-@common_options
 def command(
     *,
     name: str | None,

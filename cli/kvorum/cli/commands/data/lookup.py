@@ -10,7 +10,7 @@ import click
 
 from kvorum.cli.commands.data.options import FileAddress, file_options
 from kvorum.cli.commands.data.prompt_options import token_prompt
-from kvorum.cli.options import acting_options, common_options, connection_options
+from kvorum.cli.options import acting_options
 from kvorum.cli.output import print_result
 from kvorum.client import Client, KeyExtras, MissReason
 from kvorum.core.errors import NamespaceNotFoundError
@@ -67,9 +67,7 @@ class LookupSummary:
 @click.command("lookup")
 @click.argument("name", required=False)
 @file_options
-@connection_options
 @acting_options
-@common_options
 def command(
     *, name: str | None, naming: FileAddress, connection: ConnectionOptions, as_json: bool
 ) -> int:

@@ -10,7 +10,7 @@ import click
 
 from kvorum.cli.commands.data.options import overwrite_option
 from kvorum.cli.groups import Group
-from kvorum.cli.options import acting_options, common_options, connection_options
+from kvorum.cli.options import acting_options
 from kvorum.cli.output import print_json, print_result
 from kvorum.cli.parameters import duration
 from kvorum.client import AsyncNamedValues, Client, NamedValues, NamespacePolicy, Tier
@@ -38,7 +38,7 @@ def _options(function: FunctionT) -> FunctionT:
         show_default=True,
         help="If it does not exist, put creates it on the strong tier.",
     )
-    return connection_options(acting_options(common_options(decorate(function))))
+    return acting_options(decorate(function))
 
 
 @click.group("named", cls=Group)

@@ -9,7 +9,7 @@ import click
 
 from kvorum.cli.commands.data.pins import pin_report, single_copy_text
 from kvorum.cli.commands.data.prompt_options import SOURCES, prompt_options
-from kvorum.cli.options import acting_options, common_options, connection_options
+from kvorum.cli.options import acting_options
 from kvorum.cli.output import print_result
 from kvorum.cli.parameters import Parsed, duration
 from kvorum.client.ops.pins.tables import STORE_DEFAULT
@@ -54,9 +54,7 @@ _TTL_S_MAX: Final = 10 * 365 * 86_400
     show_default=True,
     help="Name of the PromptStore that records the pin. Engines use the default.",
 )
-@connection_options
 @acting_options
-@common_options
 def command(  # noqa: PLR0913  # one for each flag
     *,
     prompt: Prompt,

@@ -12,7 +12,7 @@ from typing import Any, Final
 import click
 
 from kvorum.cli.commands.data.prompt_options import namespace_option
-from kvorum.cli.options import acting_options, common_options, connection_options
+from kvorum.cli.options import acting_options
 from kvorum.cli.output import print_result
 from kvorum.client import AsyncAdmin
 from kvorum.client.ops.pins.tables import STORE_DEFAULT
@@ -26,9 +26,7 @@ store_option: Final = click.option("--store", help="Only the pins of the PromptS
 @click.command("pins")
 @namespace_option
 @store_option
-@connection_options
 @acting_options
-@common_options
 def command(
     *, namespace: str | None, store: str | None, connection: ConnectionOptions, as_json: bool
 ) -> None:

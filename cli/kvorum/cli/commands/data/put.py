@@ -7,7 +7,7 @@ from pathlib import Path
 import click
 
 from kvorum.cli.commands.data.options import FileAddress, describe, file_options
-from kvorum.cli.options import common_options, connection_options
+from kvorum.cli.options import connection_options
 from kvorum.cli.output import print_result
 from kvorum.client import NamespacePolicy
 from kvorum.core.limits import REPLICAS_MAX
@@ -30,7 +30,6 @@ from kvorum.tools.text import format_count, format_size
 )
 @file_options
 @connection_options
-@common_options
 def command(  # noqa: PLR0913  # click gives each flag as an argument
     *,
     file: str,

@@ -7,7 +7,7 @@ from typing import Final
 
 import click
 
-from kvorum.cli.options import common_options, connection_options
+from kvorum.cli.options import connection_options
 from kvorum.cli.output import print_result
 from kvorum.cli.parameters import duration
 from kvorum.client import Tier
@@ -30,7 +30,6 @@ _WAIT_S_MAX: Final = 3_600.0
     help="Wait up to this long for all nodes to be ready.",
 )
 @connection_options
-@common_options
 def command(*, wait_s: float, connection: ConnectionOptions, as_json: bool) -> None:
     """Store a block on every shard and both tiers, read it back and compare it.
 

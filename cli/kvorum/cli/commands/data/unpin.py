@@ -8,7 +8,7 @@ import click
 
 from kvorum.cli.commands.data.pins import pin_report, store_option
 from kvorum.cli.commands.data.prompt_options import prompt_options, require_name_or_prompt
-from kvorum.cli.options import acting_options, common_options, connection_options
+from kvorum.cli.options import acting_options
 from kvorum.cli.output import print_result
 from kvorum.tools.connection import ConnectionOptions
 from kvorum.tools.errors import UsageError
@@ -21,9 +21,7 @@ from kvorum.tools.prompts.prompt import Prompt
 @prompt_options
 @click.option("--owner", help="As `kvorum pins` shows it; needed if several have such a pin.")
 @store_option
-@connection_options
 @acting_options
-@common_options
 def command(
     *,
     name: str | None,

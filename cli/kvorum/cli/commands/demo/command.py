@@ -9,8 +9,7 @@ import click
 from kvorum.cli.commands.demo.autoscale import command as autoscale
 from kvorum.cli.commands.demo.views import plain_view, rich_view
 from kvorum.cli.groups import with_subcommands
-from kvorum.cli.options import common_options
-from kvorum.cli.output import is_terminal, print_json
+from kvorum.cli.output import common_options, is_terminal, print_json
 from kvorum.cli.parameters import duration
 from kvorum.core.limits import CALL_S_MAX
 from kvorum.tools.demo import model

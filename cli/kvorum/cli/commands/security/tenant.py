@@ -19,7 +19,7 @@ from kvorum.cli.commands.security.token import (
     rotation_options,
 )
 from kvorum.cli.groups import Group
-from kvorum.cli.options import admin_options, common_options, connection_options
+from kvorum.cli.options import admin_options
 from kvorum.cli.output import print_result
 from kvorum.cli.parameters import SIZE
 from kvorum.client import AsyncAdmin
@@ -51,9 +51,7 @@ def command() -> None:
 
 
 @command.command("list")
-@connection_options
 @admin_options
-@common_options
 def list_all(*, connection: ConnectionOptions, as_json: bool) -> None:
     """List the tenants with the SHA-256 and expiry of each valid token.
 
@@ -92,9 +90,7 @@ def list_all(*, connection: ConnectionOptions, as_json: bool) -> None:
 )
 @output_option
 @overwrite_option
-@connection_options
 @admin_options
-@common_options
 def add(  # click gives each flag as an argument
     *,
     name: str,
@@ -137,9 +133,7 @@ def add(  # click gives each flag as an argument
 @command.command("remove")
 @click.argument("name")
 @click.option("--delete-namespaces", is_flag=True, help="Delete its namespaces with their data.")
-@connection_options
 @admin_options
-@common_options
 def remove(
     *, name: str, delete_namespaces: bool, connection: ConnectionOptions, as_json: bool
 ) -> None:

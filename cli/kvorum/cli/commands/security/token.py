@@ -13,7 +13,7 @@ from click.core import ParameterSource
 
 from kvorum.cli.commands.security.certs import LIFETIME_S_DEFAULT, open_bundles
 from kvorum.cli.groups import Group
-from kvorum.cli.options import admin_options, common_options, connection_options
+from kvorum.cli.options import admin_options
 from kvorum.cli.output import FunctionT, print_result
 from kvorum.cli.parameters import duration
 from kvorum.client import AsyncAdmin
@@ -63,9 +63,7 @@ def rotation_options(function: FunctionT) -> FunctionT:
         click.option("--finish", is_flag=True, help="Only revoke all tokens but the newest."),
         output_option,
         overwrite_option,
-        connection_options,
         admin_options,
-        common_options,
     )
     for option in reversed(options):
         function = option(function)

@@ -18,7 +18,7 @@ from kvorum.cli.commands.status.models import (
     use_cells,
 )
 from kvorum.cli.commands.status.tenants import namespace_totals, tenant_reports, tenant_table
-from kvorum.cli.options import common_options, connection_options, status_options
+from kvorum.cli.options import status_options
 from kvorum.cli.output import is_terminal, print_json
 from kvorum.cli.parameters import GIB_PRICE, duration
 from kvorum.client import NodeStatus, PeerLag, Topology
@@ -633,9 +633,7 @@ def rich_view(report: dict[str, Any], width: int) -> RenderableType:
     metavar="PRICE",
     help="Price of one GiB of cross-zone traffic, to use instead of the cluster's.",
 )
-@connection_options
 @status_options
-@common_options
 def command(
     *,
     watch: bool,
