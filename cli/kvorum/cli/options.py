@@ -11,11 +11,10 @@ from pathlib import Path
 from typing import Final
 
 import click
-from click.core import ParameterSource
 
 from kvorum.cli import installed
 from kvorum.cli.output import FunctionT, common_options
-from kvorum.cli.parameters import ADDRESSES, duration
+from kvorum.cli.parameters import ADDRESSES, duration, is_given, is_on_command_line
 from kvorum.client.config import environment
 from kvorum.core.errors import UnauthenticatedError, UnavailableError
 from kvorum.core.limits import CALL_S_MAX
@@ -34,7 +33,6 @@ _LISTENS_S: Final = 1.0
 _PATH: Final = click.Path(path_type=Path)
 
 
-_COMMAND_LINE: Final = ParameterSource.COMMANDLINE
 _CONNECTION_FLAGS: Final = tuple(
     item.name for item in fields(ConnectionOptions) if item.name != "endpoints"
 )
@@ -131,7 +129,7 @@ def _connection_flags(function: FunctionT, *, optional: bool = False) -> Functio
 
 def _names_cluster(connection: ConnectionOptions, flags: Mapping[str, object]) -> bool:
     files = connection.tls_ca, connection.tls_cert, connection.tls_key, flags.get("cluster")
-    return any(files) or not _is_default("endpoints") or environment.names_cluster()
+    return any(files) or is_given("endpoints") or environment.names_cluster()
 
 
 def _with_installation(connection: ConnectionOptions) -> ConnectionOptions:
@@ -147,7 +145,7 @@ def _with_bundle(
     """Take what no flag or other variable gives from a bundle."""
     if bundle is None:
         return connection
-    if _is_default("endpoints"):
+    if not is_given("endpoints"):
         connection = replace(connection, endpoints=bundle.endpoints)
     if not (connection.tls_cert or connection.tls_key):
         if expiry := bundle.expiry():
@@ -162,14 +160,9 @@ def _bundled_admin_token() -> str | None:
     return (bundle.client.admin_token or None) if bundle else None
 
 
-def _is_default(parameter: str) -> bool:
-    return click.get_current_context().get_parameter_source(parameter) is ParameterSource.DEFAULT
-
-
 def tenant_token(token: str | None) -> str | None:
     """Return the value of `--token`; unless the flag is given, KVORUM_TOKEN_FILE is read too."""
-    source = click.get_current_context().get_parameter_source("token")
-    file = None if source is _COMMAND_LINE else environment.token_file()
+    file = None if is_on_command_line("token") else environment.token_file()
     return token if file is None else parse_token(read_file(file, environment.TOKEN_FILE))
 
 
@@ -252,9 +245,8 @@ def _token_flags(function: FunctionT, *, required: bool, falls_back: bool = Fals
         connection: ConnectionOptions,
         **flags: object,
     ) -> object:
-        source = click.get_current_context().get_parameter_source
-        given = {x for x in ("token", "admin_token", "cluster") if source(x) is _COMMAND_LINE}
-        if cluster and _is_default("admin_token"):
+        given = {x for x in ("token", "admin_token", "cluster") if is_on_command_line(x)}
+        if cluster and not is_given("admin_token"):
             admin_token = None  # the cluster file takes precedence over a bundle
         if given == {"token"} and not required:
             admin_token = cluster = None  # a flag takes precedence over the environment
@@ -264,7 +256,7 @@ def _token_flags(function: FunctionT, *, required: bool, falls_back: bool = Fals
         except (UnauthenticatedError, FileError):
             # The environment may name another cluster's file, or one that only root can read.
             # An installed one has the first admin token, which may have been rotated.
-            is_optional = falls_back or (not required and cluster and _is_default("cluster"))
+            is_optional = falls_back or (not required and cluster and not is_given("cluster"))
             if not (is_optional and (admin_token or cluster)) or given - {"token"}:
                 raise
         return function(connection=connection, **flags)

@@ -50,6 +50,11 @@ def print_result(as_json: bool, value: JsonObject, text: str) -> None:
         print(text, flush=True)
 
 
+def print_progress(text: str) -> None:
+    """Write a line on stderr and flush."""
+    print(text, file=sys.stderr, flush=True)
+
+
 @contextlib.contextmanager
 def unless_output_fails() -> Iterator[None]:
     """End the block at a failed write, for a service that must outlive its terminal or pipe."""
@@ -158,17 +163,24 @@ def _line(value: Mapping[str, Any]) -> str:
     return "; ".join([f"kvorum: {value['code']}: {message}", *details])
 
 
-def common_options(function: FunctionT) -> FunctionT:
-    """Add `--json` (as `as_json`) and `--debug`, which only `kvorum.cli.main` reads."""
-    flags = (
-        click.option("--json", "as_json", is_flag=True, help="Print one JSON object per line."),
-        click.option(
-            "--debug",
-            is_flag=True,
-            expose_value=False,
-            help="Log everything, and show tracebacks.",
-        ),
-    )
-    for flag in reversed(flags):
-        function = flag(function)
-    return function
+def stacked(*options: Callable[[Any], Any]) -> Callable[[FunctionT], FunctionT]:
+    """Return one decorator for several flags, which the help lists in this order."""
+
+    def decorate(function: FunctionT) -> FunctionT:
+        for option in reversed(options):
+            function = option(function)
+        return function
+
+    return decorate
+
+
+common_options: Final = stacked(
+    click.option("--json", "as_json", is_flag=True, help="Print one JSON object per line."),
+    click.option(
+        "--debug",
+        is_flag=True,
+        expose_value=False,
+        help="Log everything, and show tracebacks.",
+    ),
+)
+"""Adds `--json` (as `as_json`) and `--debug`, which only `kvorum.cli.main` reads."""

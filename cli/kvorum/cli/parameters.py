@@ -11,6 +11,7 @@ from contextlib import contextmanager
 from typing import Final
 
 import click
+from click.core import ParameterSource
 
 from kvorum.core.errors import InvalidArgumentError, shown
 from kvorum.core.parsing.values import (
@@ -68,6 +69,18 @@ def quoting_inputs(context: click.Context) -> Iterator[None]:
             for field in (param.name, flag, flag.removeprefix("--")):
                 quote_input(error, field, text, value, label)
         raise
+
+
+def is_given(parameter: str) -> bool:
+    """Return whether the command line or the environment has set a parameter of this command."""
+    source = click.get_current_context().get_parameter_source(parameter)
+    return source is not ParameterSource.DEFAULT
+
+
+def is_on_command_line(parameter: str) -> bool:
+    """Like `is_given`, without the environment."""
+    source = click.get_current_context().get_parameter_source(parameter)
+    return source is ParameterSource.COMMANDLINE
 
 
 def _parse_users(text: str, field: str) -> str:

@@ -11,10 +11,10 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Final
 
 import click
-from click.core import ParameterSource
 
 from kvorum.cli.options import connection_options
 from kvorum.cli.output import print_result
+from kvorum.cli.parameters import is_on_command_line
 from kvorum.client import ClientSettings, Tls
 from kvorum.client.admin.hosts import HostInfo, list_hosts
 from kvorum.client.cluster.discovery import MapDiscovery
@@ -93,14 +93,13 @@ def command(
         if vllm_arguments or earlier_python is not None:
             raise UsageError("vLLM's arguments and --earlier-python need --vllm", field="--vllm")
         return _report(_check_host(connection), as_json=as_json)
-    source = click.get_current_context().get_parameter_source("endpoints")
     with _interrupted_by(signal.SIGTERM), _interrupted_by(signal.SIGHUP):
         _progress("reading vLLM's arguments")
         setup = Setup.read(
             vllm_arguments,
             _split(earlier_python),
             connection,
-            has_endpoint_flag=source is ParameterSource.COMMANDLINE,
+            has_endpoint_flag=is_on_command_line("endpoints"),
         )
         found = _check_host(setup.connection)
         if _has_failed(found):

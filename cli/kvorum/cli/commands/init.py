@@ -23,7 +23,7 @@ from kvorum.cli.commands.security.certs import (
     open_bundles,
 )
 from kvorum.cli.output import common_options, print_result
-from kvorum.cli.parameters import GB_PRICE
+from kvorum.cli.parameters import GB_PRICE, is_given
 from kvorum.core import limits
 from kvorum.core.config.bundle import Bundle
 from kvorum.core.errors import shown
@@ -153,14 +153,14 @@ def command(  # noqa: PLR0913  # click gives each flag as an argument
     """
     _check_exclusions(grid)
     old = old_directory and read_cluster_file(old_directory / "cluster.toml")
-    name = old.map.cluster if old and not _is_given("name") else name
+    name = old.map.cluster if old and not is_given("name") else name
     machines = parse_gpu_hosts(gpu_hosts)
     members = tuple(map(parse_member, listed)) or _grid(name, **grid)
-    describes_members = any(map(_is_given, ("listed", "gpu_hosts", *grid)))
+    describes_members = any(map(is_given, ("listed", "gpu_hosts", *grid)))
     keeps_members = old is not None and not describes_members and not hosts
     if old and not describes_members:
         members = old.map.members
-    elif machines and not listed and not _is_given("address"):
+    elif machines and not listed and not is_given("address"):
         members = _on_gpu_hosts(members, machines, grid["port"])
     tokens = {} if old else _tenant_tokens(tenants)
     cluster = ClusterFile(
@@ -200,17 +200,12 @@ def command(  # noqa: PLR0913  # click gives each flag as an argument
 
 
 def _check_exclusions(grid: Mapping[str, Any]) -> None:
-    for flag in filter(_is_given, grid if _is_given("listed") else ()):
+    for flag in filter(is_given, grid if is_given("listed") else ()):
         raise UsageError(f"--member and --{flag} are mutually exclusive", field="--member")
-    if _is_given("old_directory") and (_is_given("tenants") or _is_given("old_file")):
+    if is_given("old_directory") and (is_given("tenants") or is_given("old_file")):
         raise UsageError(
             "--recover-from excludes --tenant and --key-secret-from", field="--recover-from"
         )
-
-
-def _is_given(flag: str) -> bool:
-    source = click.get_current_context().get_parameter_source(flag)
-    return source is not click.core.ParameterSource.DEFAULT
 
 
 def _new_token() -> str:

@@ -10,11 +10,11 @@ from collections.abc import Callable, Mapping
 from dataclasses import MISSING, Field, fields
 from functools import partial
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import click
 
-from kvorum.cli.output import common_options, print_result, unless_output_fails
+from kvorum.cli.output import FunctionT, common_options, print_result, stacked, unless_output_fails
 from kvorum.core.config.setting_scopes import NODE_SCOPES
 from kvorum.core.config.settings import SIZE, SIZE_PER_S, declaration
 from kvorum.core.limits import CLUSTER_FILE_CHARS_MAX
@@ -25,8 +25,6 @@ from kvorum.tools.errors import CommandError
 from kvorum.tools.inputs import read_file
 from kvorum.tools.local.watchdog import exit_time_s, start_watchdog
 from kvorum.tools.text import format_size
-
-FunctionT = TypeVar("FunctionT", bound=Callable[..., Any])
 
 _METAVARS: Final = {"int": "NUMBER", "str": "TEXT", "bool": "BOOLEAN", "size_per_s": "RATE"}
 
@@ -83,7 +81,7 @@ def _help(setting: Field[Any], description: str) -> str:
 
 def node_options(function: FunctionT, role: str) -> FunctionT:
     """Add the flags of a node. The help omits the settings that its role ignores."""
-    options: tuple[Callable[[FunctionT], FunctionT], ...] = (
+    return stacked(
         click.option(
             "--cluster",
             type=_FILE,
@@ -117,10 +115,7 @@ def node_options(function: FunctionT, role: str) -> FunctionT:
         ),
         partial(config_options, role=role),
         common_options,
-    )
-    for option in reversed(options):
-        function = option(function)
-    return function
+    )(function)
 
 
 @click.command("node")

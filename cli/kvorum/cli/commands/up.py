@@ -18,7 +18,7 @@ import click
 from kvorum.cli.commands.autoscale.options import read_settings, settings_flags
 from kvorum.cli.options import ENDPOINTS_DEFAULT, PORT_DEFAULT, drives_option
 from kvorum.cli.output import common_options, print_json, print_result, unless_output_fails
-from kvorum.cli.parameters import SIZE, USERS, duration
+from kvorum.cli.parameters import SIZE, USERS, duration, is_given
 from kvorum.client.admin.api import AsyncAdmin
 from kvorum.core.errors import UnavailableError
 from kvorum.core.validation import check_range
@@ -207,13 +207,13 @@ def command(  # noqa: PLR0913  # click gives each flag as an argument
     """
     check_range(memory, MEMORY_MIN, CAPACITY_BYTES_MAX, "memory", "bytes")
     if state_dir is not None:
-        for flag in filter(_is_given, _TRIAL_FLAGS):
+        for flag in filter(is_given, _TRIAL_FLAGS):
             raise UsageError(f"--state-dir excludes {_TRIAL_FLAGS[flag]}", field=_TRIAL_FLAGS[flag])
         single = SingleHost(
             state_dir,
-            Resources.parse(memory if _is_given("memory") else None, drives, disk),
-            port=port if _is_given("port") else None,
-            drain_s=drain_s if _is_given("drain_s") else None,
+            Resources.parse(memory if is_given("memory") else None, drives, disk),
+            port=port if is_given("port") else None,
+            drain_s=drain_s if is_given("drain_s") else None,
             discard_drives=discard_drives,
             allow_users=allow_users,
         )
@@ -256,11 +256,6 @@ def command(  # noqa: PLR0913  # click gives each flag as an argument
             _announce_stop(requests, as_json)
             cluster.stop(requests.second)
     return ExitCode.OK
-
-
-def _is_given(parameter: str) -> bool:
-    source = click.get_current_context().get_parameter_source(parameter)
-    return source is not click.core.ParameterSource.DEFAULT
 
 
 def _serve_single_host(single: SingleHost, as_json: bool) -> None:

@@ -5,15 +5,15 @@ from __future__ import annotations
 import asyncio
 import sys
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import asdict
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import click
 
 from kvorum.cli.groups import Group
 from kvorum.cli.options import admin_options, connection_options
-from kvorum.cli.output import print_result
+from kvorum.cli.output import print_result, stacked
 from kvorum.cli.parameters import SIZE_PER_S, Parsed
 from kvorum.client import AsyncAdmin
 from kvorum.client.admin.shards import Moves, PlannedMove
@@ -34,7 +34,6 @@ _CANCELLED_ADVICE: Final = (
     "\na plan is cancelled on request, or if its pins no longer fit; --dry-run then shows the sizes"
 )
 
-FunctionT = TypeVar("FunctionT", bound=Callable[..., Any])
 _SHARD: Final = click.IntRange(0, limits.SHARDS_MAX - 1)
 _THROTTLE: Final = Parsed("rate", lambda text, _: parse_size_per_s(text or "0", "throttle"))
 """Empty text, like 0, keeps the current limit."""
@@ -45,31 +44,27 @@ def command() -> None:
     """List shards, and move slots between them while the cluster serves."""
 
 
-def _plan_options(function: FunctionT) -> FunctionT:
-    """Add the flags shared by the commands that create a plan."""
-    options = (
-        click.option(
-            "--weight",
-            "weights",
-            multiple=True,
-            metavar="SHARD=SHARE",
-            help="A shard's weight in this plan, 1 by default; repeatable.",
-        ),
-        click.option(
-            "--throttle",
-            "bytes_per_s",
-            type=_THROTTLE,
-            default=0,
-            metavar="SIZE",
-            help="Copy rate limit in bytes per second, such as 64MiB.",
-        ),
-        click.option("--dry-run", is_flag=True, help="Show the plan without starting it."),
-        click.option("--wait", is_flag=True, help="Show progress until the plan has finished."),
-        admin_options,
-    )
-    for option in reversed(options):
-        function = option(function)
-    return function
+_plan_options: Final = stacked(
+    click.option(
+        "--weight",
+        "weights",
+        multiple=True,
+        metavar="SHARD=SHARE",
+        help="A shard's weight in this plan, 1 by default; repeatable.",
+    ),
+    click.option(
+        "--throttle",
+        "bytes_per_s",
+        type=_THROTTLE,
+        default=0,
+        metavar="SIZE",
+        help="Copy rate limit in bytes per second, such as 64MiB.",
+    ),
+    click.option("--dry-run", is_flag=True, help="Show the plan without starting it."),
+    click.option("--wait", is_flag=True, help="Show progress until the plan has finished."),
+    admin_options,
+)
+"""Adds the flags shared by the commands that create a plan."""
 
 
 @command.command("list")

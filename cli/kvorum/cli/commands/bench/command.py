@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Callable, Sequence
 from dataclasses import asdict
 from functools import partial
@@ -10,10 +9,10 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 import click
-from click.core import ParameterSource
 
 from kvorum.cli.options import connection_options
-from kvorum.cli.output import is_terminal, print_json, print_result
+from kvorum.cli.output import is_terminal, print_json, print_progress, print_result
+from kvorum.cli.parameters import is_on_command_line
 from kvorum.cli.plots import plot_option
 from kvorum.tools.bench import ratios
 from kvorum.tools.bench.installation import Installation
@@ -138,7 +137,7 @@ def command(  # noqa: PLR0913  # one per flag
 
     create = partial(
         Benchmark,
-        progress=_print_progress,
+        progress=print_progress,
         is_separated=not shared_cores,
         baseline=Installation.at(baseline) if baseline else None,
     )
@@ -182,10 +181,8 @@ def command(  # noqa: PLR0913  # one per flag
 
 
 def _reject_flags(names: Sequence[str], other: str) -> None:
-    context = click.get_current_context()
-    for flag in context.command.params:
-        source = context.get_parameter_source(flag.name or "")
-        if flag.name in names and source is ParameterSource.COMMANDLINE:
+    for flag in click.get_current_context().command.params:
+        if flag.name in names and is_on_command_line(flag.name or ""):
             raise UsageError(f"{flag.opts[0]} cannot be used with {other}", field=flag.opts[0])
 
 
@@ -244,7 +241,7 @@ def _measure_cluster(
     _reject_flags(_LOCAL_FLAGS, "--endpoints")
     tokens = _PROMPT_TOKENS // 4 if quick else _PROMPT_TOKENS
     with stoppable():
-        rows = cluster.measure(connection, tokens, rounds, _print_progress)
+        rows = cluster.measure(connection, tokens, rounds, print_progress)
     table, value = cluster.table(rows), {"rounds": rounds, "prompts": list(map(asdict, rows))}
     print_result(as_json, value, f"{table.title}\n{table.plain()}")
     return ExitCode.OK
@@ -261,10 +258,6 @@ def _cells(
         for number in clients
         for checked in crc
     ]
-
-
-def _print_progress(line: str) -> None:
-    print(line, file=sys.stderr, flush=True)
 
 
 def _skip_reasons(run: BenchResult) -> str:

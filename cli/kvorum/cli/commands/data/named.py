@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Iterator
-from typing import Final, TypeVar
+from collections.abc import Iterator
+from typing import Final
 
 import click
 
 from kvorum.cli.commands.data.options import overwrite_option
 from kvorum.cli.groups import Group
 from kvorum.cli.options import acting_options
-from kvorum.cli.output import print_json, print_result
+from kvorum.cli.output import FunctionT, print_json, print_result
 from kvorum.cli.parameters import duration
 from kvorum.client import AsyncNamedValues, Client, NamedValues, NamespacePolicy, Tier
 from kvorum.client.lowlevel import access
@@ -23,8 +23,6 @@ from kvorum.tools.files.block_format import FINGERPRINT
 from kvorum.tools.files.local_io import open_source, open_target
 from kvorum.tools.removals import confirm_removal
 from kvorum.tools.text import Table, format_size
-
-FunctionT = TypeVar("FunctionT", bound=Callable[..., object])
 
 NAMESPACE_DEFAULT: Final = "named"
 _POLICY: Final = NamespacePolicy().with_defaults(tier="strong")

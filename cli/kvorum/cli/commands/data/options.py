@@ -4,19 +4,18 @@ from __future__ import annotations
 
 import functools
 import re
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import click
 
+from kvorum.cli.output import FunctionT
 from kvorum.client import KeyExtras, MediaHash
 from kvorum.tools.errors import UsageError
 from kvorum.tools.files.block_format import FileRecord, TokenArray
 from kvorum.tools.files.local_io import read_tokens
-
-FunctionT = TypeVar("FunctionT", bound=Callable[..., Any])
 
 NAMESPACE_DEFAULT: Final = "files"
 

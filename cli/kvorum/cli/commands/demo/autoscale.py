@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import sys
 from pathlib import Path
 
 import click
 
-from kvorum.cli.output import common_options, print_result
+from kvorum.cli.output import common_options, print_progress, print_result
 from kvorum.cli.plots import plot_option
 from kvorum.tools.errors import ExitCode
 
@@ -23,7 +22,7 @@ def command(*, plot: Path | None, as_json: bool) -> int:
     """
     from kvorum.tools.demo.autoscale.runner import run_demo  # starts processes
 
-    report = run_demo(lambda line: print(line, file=sys.stderr, flush=True))
+    report = run_demo(print_progress)
     print_result(as_json, report.to_json(), report.to_text())
     if plot:
         report.plot(plot)

@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-import sys
-
 import click
 
 from kvorum.cli.commands.demo.autoscale import command as autoscale
 from kvorum.cli.commands.demo.views import plain_view, rich_view
 from kvorum.cli.groups import with_subcommands
-from kvorum.cli.output import common_options, is_terminal, print_json
+from kvorum.cli.output import common_options, is_terminal, print_json, print_progress
 from kvorum.cli.parameters import duration
 from kvorum.core.limits import CALL_S_MAX
 from kvorum.tools.demo import model
@@ -60,7 +58,7 @@ def _serve_model(
     from kvorum.tools.demo.runner import DemoOptions, run_demo  # starts processes
 
     options = DemoOptions(model=model_name, short=short, seed=seed, lookup_budget_s=lookup_budget_s)
-    report = run_demo(options, progress=lambda line: print(line, file=sys.stderr, flush=True))
+    report = run_demo(options, progress=print_progress)
     if as_json:
         print_json(report.to_json())
     elif is_terminal():

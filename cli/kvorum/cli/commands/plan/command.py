@@ -11,6 +11,7 @@ from kvorum.cli.commands.plan.flags import GpuName, assumption_options
 from kvorum.cli.commands.plan.plot import draw
 from kvorum.cli.commands.plan.report import describe
 from kvorum.cli.output import common_options, print_result
+from kvorum.cli.parameters import is_given
 from kvorum.cli.plots import plot_option
 from kvorum.tools.errors import UsageError
 from kvorum.tools.plan.assumptions import derive
@@ -50,9 +51,8 @@ def command(
     may be in any one currency.
     """
     check_limits(flags)
-    source = click.get_current_context().get_parameter_source
     for name in FROM_LOG if flags["log"] is not None else ():
-        if source(name) is not click.core.ParameterSource.DEFAULT:
+        if is_given(name):
             option = flag_of(name)
             raise UsageError(f"--log and {option} are mutually exclusive", field=option)
     inputs = derive(read_checkpoint(model), flags)

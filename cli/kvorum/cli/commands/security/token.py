@@ -9,13 +9,12 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 import click
-from click.core import ParameterSource
 
 from kvorum.cli.commands.security.certs import LIFETIME_S_DEFAULT, open_bundles
 from kvorum.cli.groups import Group
 from kvorum.cli.options import admin_options
-from kvorum.cli.output import FunctionT, print_result
-from kvorum.cli.parameters import duration
+from kvorum.cli.output import print_result, stacked
+from kvorum.cli.parameters import duration, is_on_command_line
 from kvorum.client import AsyncAdmin
 from kvorum.client.admin.credentials import OVERLAP_S_MAX, TokenChange, new_token
 from kvorum.core.errors import InvalidArgumentError, PermissionDeniedError, UnauthenticatedError
@@ -49,25 +48,21 @@ overwrite_option = click.option(
 )
 
 
-def rotation_options(function: FunctionT) -> FunctionT:
-    """Add the flags that `rotate_principal` takes."""
-    options = (
-        click.option(
-            "--overlap",
-            "overlap_s",
-            type=duration(0.0, OVERLAP_S_MAX),
-            default="1h",
-            show_default=True,
-            help="How long the other tokens stay valid; 0 revokes them at once.",
-        ),
-        click.option("--finish", is_flag=True, help="Only revoke all tokens but the newest."),
-        output_option,
-        overwrite_option,
-        admin_options,
-    )
-    for option in reversed(options):
-        function = option(function)
-    return function
+rotation_options: Final = stacked(
+    click.option(
+        "--overlap",
+        "overlap_s",
+        type=duration(0.0, OVERLAP_S_MAX),
+        default="1h",
+        show_default=True,
+        help="How long the other tokens stay valid; 0 revokes them at once.",
+    ),
+    click.option("--finish", is_flag=True, help="Only revoke all tokens but the newest."),
+    output_option,
+    overwrite_option,
+    admin_options,
+)
+"""Adds the flags that `rotate_principal` takes."""
 
 
 @click.group("token", cls=Group)
@@ -131,8 +126,7 @@ def rotate_principal(  # noqa: PLR0913  # click gives each flag as an argument
         return
     if outputs:
         raise UsageError("--finish creates no token to write", field="--output")
-    source = click.get_current_context().get_parameter_source("overlap_s")
-    if overlap_s and source is ParameterSource.COMMANDLINE:
+    if overlap_s and is_on_command_line("overlap_s"):
         raise UsageError("--finish revokes the other tokens at once", field="--overlap")
     behind = run_admin(connection, lambda admin: admin.credentials.finish_rotation(principal))
     try:
