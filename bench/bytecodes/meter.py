@@ -13,7 +13,7 @@ from functools import partial
 from typing import Final, NamedTuple, TypeVar
 
 from kvorum.cli import LocalCluster
-from kvorum.tools.bench.worker_pool import family
+from kvorum.tools.processes import family
 
 T = TypeVar("T")
 

@@ -22,8 +22,8 @@ from kvorum.core.parsing.values import split_address
 from kvorum.node.config import load_config
 from kvorum.node.control.memory_budget import bound_bytes, limits_of
 from kvorum.tools.chaos.faults import disk_full
-from kvorum.tools.chaos.faults.processes import family
 from kvorum.tools.chaos.target_cluster import Capability, LocalTargetCluster
+from kvorum.tools.processes import family
 from tests.integration.support.prompts import TIMEOUT_S, Prompt, load, same_kv, store
 from tests.integration.support.settling import eventually
 from tests.integration.support.usage import admin_token, with_admin

@@ -32,6 +32,7 @@ from kvorum.tools.doctor.machine import Finding, finding
 from kvorum.tools.doctor.nodes import check_engines, check_node, keeps_one_copy, reach
 from kvorum.tools.doctor.vllm_setup import Setup
 from kvorum.tools.errors import CommandError, ExitCode, UsageError
+from kvorum.tools.processes import interrupted_by
 from kvorum.wire.options import call_metadata
 
 _NODES_AT_ONCE: Final = 8
@@ -93,7 +94,7 @@ def command(
         if vllm_arguments or earlier_python is not None:
             raise UsageError("vLLM's arguments and --earlier-python need --vllm", field="--vllm")
         return _report(_check_host(connection), as_json=as_json)
-    with _interrupted_by(signal.SIGTERM), _interrupted_by(signal.SIGHUP):
+    with interrupted_by(signal.SIGTERM), interrupted_by(signal.SIGHUP):
         _progress("reading vLLM's arguments")
         setup = Setup.read(
             vllm_arguments,
@@ -117,18 +118,6 @@ def _split(python: str | None) -> list[str]:
         if words := shlex.split(python):
             return words
     raise UsageError("--earlier-python is empty or has an open quote", field="--earlier-python")
-
-
-@contextlib.contextmanager
-def _interrupted_by(number: signal.Signals) -> Iterator[None]:
-    """Treat a signal like Ctrl-C, so that the engines and the namespace are removed."""
-    previous = signal.getsignal(number)
-    if previous != signal.SIG_IGN:  # as under nohup
-        signal.signal(number, signal.default_int_handler)
-    try:
-        yield
-    finally:
-        signal.signal(number, previous)
 
 
 def _progress(text: str) -> None:

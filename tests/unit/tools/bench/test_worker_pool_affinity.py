@@ -10,7 +10,8 @@ import time
 
 import pytest
 
-from kvorum.tools.bench.worker_pool import cpu_ns, family, separate
+from kvorum.tools.bench.worker_pool import cpu_ns, separate
+from kvorum.tools.processes import family
 
 CHILD = "import subprocess, sys; subprocess.run([sys.executable, '-c', 'input()'])"
 

@@ -47,7 +47,8 @@ from kvorum.tools.bench.worker_pool import (
     start_workers,
 )
 from kvorum.tools.errors import CommandError
-from kvorum.tools.local.scratch_directory import ScratchDirectory, sweep
+from kvorum.tools.local.scratch_directory import temporary_directory
+from kvorum.tools.processes import interrupted_by
 
 _LOADED_LOOKUPS_SHARE = 4
 _MEMORY_BYTES: Final = 1_024 * MIB
@@ -265,16 +266,6 @@ class BenchResult:
     has_baseline: bool = False
 
 
-@contextlib.contextmanager
-def stoppable() -> Iterator[None]:
-    """Treat SIGTERM like Ctrl-C, so that no server or namespace is left behind."""
-    before = signal.signal(signal.SIGTERM, signal.default_int_handler)
-    try:
-        yield
-    finally:
-        signal.signal(signal.SIGTERM, before)
-
-
 class Benchmark:
     """Runs the given systems over the given transports (`paths`; empty for all).
 
@@ -305,19 +296,18 @@ class Benchmark:
         Raises:
             CommandError: a system returned wrong bytes.
         """
-        sweep()
-        scratch = ScratchDirectory()
-        try:
-            with stoppable(), contextlib.ExitStack() as stack:
-                subjects, servers = self._started(stack, scratch.path, plan)
-                clients = [worker.pid for subject in subjects for worker in subject.workers]
-                with self._loaded(plan.load, servers, scratch.path) as loading:
-                    self._place(clients, servers, loading)
-                    samples = measure(subjects, plan, self._progress, self._failed)
-                self._run.rows = samples.rows()
-                self._run.subjects = [subject.name for subject in subjects]
-        finally:
-            scratch.remove()
+        with (
+            temporary_directory() as scratch,
+            interrupted_by(signal.SIGTERM),
+            contextlib.ExitStack() as stack,
+        ):
+            subjects, servers = self._started(stack, scratch, plan)
+            clients = [worker.pid for subject in subjects for worker in subject.workers]
+            with self._loaded(plan.load, servers, scratch) as loading:
+                self._place(clients, servers, loading)
+                samples = measure(subjects, plan, self._progress, self._failed)
+            self._run.rows = samples.rows()
+            self._run.subjects = [subject.name for subject in subjects]
         return self._run
 
     def _started(

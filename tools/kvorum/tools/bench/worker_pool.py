@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from kvorum.tools.bench.servers.launch import Server
+from kvorum.tools.processes import family, wait_or_kill
 
 ANSWER_S: Final = 180.0
 WORKERS_MIN: Final = 2
@@ -42,15 +43,6 @@ def separate(client_pids: Iterable[int], server_pids: Iterable[int]) -> bool:
         for member in family(pid):
             _place(member, set(others))
     return True
-
-
-def family(pid: int) -> Iterator[int]:
-    """Yield a process and all its descendants."""
-    yield pid
-    with contextlib.suppress(OSError):  # it has just ended
-        for task in Path(f"/proc/{pid}/task").iterdir():
-            for child in (task / "children").read_text().split():
-                yield from family(int(child))
 
 
 def cpu_ns(pids: Iterable[int]) -> int:
@@ -150,11 +142,7 @@ class WorkerProcess:
     def end(self) -> None:
         """Close the socket and wait for the process, killing it after a timeout."""
         self.close()
-        try:
-            self._process.wait(_END_S)
-        except subprocess.TimeoutExpired:
-            self._process.kill()
-            self._process.wait()
+        wait_or_kill(self._process, _END_S)
 
 
 @dataclass(slots=True)

@@ -45,7 +45,7 @@ from kvorum.tools.errors import FileError, UnsupportedError, UsageError
 from kvorum.tools.inputs import read_cluster_file
 from kvorum.tools.local import trial_files
 from kvorum.tools.local.cluster import LocalSettings
-from kvorum.tools.local.scratch_directory import ScratchDirectory, sweep
+from kvorum.tools.local.scratch_directory import temporary_directory
 
 NAMESPACES: Final = (STRONG, PROMPTS)
 """The namespaces that every run creates."""
@@ -535,12 +535,8 @@ def output_directory(log_dir: Path | None) -> Iterator[Path]:
         FileError: `log_dir` is not empty or cannot be created.
     """
     if log_dir is None:
-        sweep()
-        scratch = ScratchDirectory()
-        try:
-            yield scratch.path
-        finally:
-            scratch.remove()
+        with temporary_directory() as path:
+            yield path
         return
     try:
         log_dir.mkdir(parents=True, exist_ok=True)

@@ -37,7 +37,7 @@ from kvorum.tools.install.node_settings import CLUSTER_FILE, HOST_TOKEN_FILE
 from kvorum.tools.local import trial_files
 from kvorum.tools.local.node_process import NodeProcess, never, wait_all_ready
 from kvorum.tools.local.ports import LOOPBACK, free_ports, taken_ports
-from kvorum.tools.local.scratch_directory import ScratchDirectory, sweep
+from kvorum.tools.local.scratch_directory import temporary_directory
 from kvorum.tools.local.trial_files import STATE
 
 PROCESSES_MAX: Final = 64
@@ -151,10 +151,9 @@ class LocalCluster:
         self._edges: list[str] = []
         self._hosts: dict[str, Member] = {}
         self._resp_ports: dict[str, int] = {}
-        self._scratch: ScratchDirectory | None = None
         self._cluster_file: Path | None = None
         self._directory: Path | None = None
-        self._locks = contextlib.ExitStack()
+        self._held = contextlib.ExitStack()  # the locks, and the temporary directory
 
     def __enter__(self) -> Self:
         self.start()
@@ -244,12 +243,13 @@ class LocalCluster:
 
     def _start(self, cancelled: Callable[[], bool]) -> None:
         settings = self.settings
-        directory = self._directory = settings.directory or self._temporary()
+        directory = settings.directory or self._held.enter_context(temporary_directory())
+        self._directory = directory
         cluster_file = settings.cluster_file or directory / CLUSTER_FILE
         with _file_errors():
             trial_files.check_cluster_file(cluster_file)
             directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-            self._locks.enter_context(trial_files.locked(directory, "directory"))
+            self._held.enter_context(trial_files.locked(directory, "directory"))
             trial_files.check_directory(directory)
         self._cluster_file = cluster_file.absolute()
         deadline = time.monotonic() + settings.start_s
@@ -272,11 +272,6 @@ class LocalCluster:
                 _LOG.info("ports are in use, retrying with others: attempt=%d", draw)
             else:
                 return
-
-    def _temporary(self) -> Path:
-        sweep()
-        self._scratch = ScratchDirectory()
-        return self._scratch.path
 
     def _ports(self, first: int, setting: str) -> list[int]:
         count = self.settings.zones * self.settings.shards
@@ -311,7 +306,7 @@ class LocalCluster:
         self._map = file.map
         trial_files.remove_state(directory)
         write_private(self.cluster_file, trial_files.marked(file.render()))
-        self._locks.enter_context(trial_files.locked(self.cluster_file, "cluster_file"))
+        self._held.enter_context(trial_files.locked(self.cluster_file, "cluster_file"))
         (directory / STATE).mkdir(mode=0o700, exist_ok=True)
         for name in (trial_files.MARKER, HOST_TOKEN_FILE):
             write_private(directory / name, f"{initial_host_token(file)}\n")
@@ -558,10 +553,7 @@ class LocalCluster:
         Nodes that are still draining are killed once `hurried` returns True.
         """
         self._end_processes(hurried)
-        self._locks.close()
-        if self._scratch is not None:
-            self._scratch.remove()
-            self._scratch = None
+        self._held.close()
 
     def _end_processes(self, hurried: Callable[[], bool] = never) -> None:
         _end(list(self._processes.values()), self.settings.drain_s, hurried)

@@ -6,12 +6,14 @@ releases when its process dies, marks the directories in use.
 
 from __future__ import annotations
 
+import contextlib
 import fcntl
 import logging
 import os
 import shutil
 import stat
 import tempfile
+from collections.abc import Iterator
 from itertools import islice
 from pathlib import Path
 from typing import Final
@@ -39,6 +41,17 @@ class ScratchDirectory:
         """Remove the directory with all that is in it."""
         shutil.rmtree(self.path, ignore_errors=True)
         os.close(self._lock)
+
+
+@contextlib.contextmanager
+def temporary_directory() -> Iterator[Path]:
+    """Yield the path of a new `ScratchDirectory`, after removing those of killed clusters."""
+    sweep()
+    scratch = ScratchDirectory()
+    try:
+        yield scratch.path
+    finally:
+        scratch.remove()
 
 
 def sweep() -> list[Path]:

@@ -14,6 +14,7 @@ from typing import IO, Final, Self
 from kvorum.autoscaler.actuators.local import FleetDirectory
 from kvorum.core.errors import KvorumError
 from kvorum.tools.local.cluster import LocalCluster
+from kvorum.tools.processes import wait_or_kill
 
 _LOG: Final = logging.getLogger(__name__)
 
@@ -62,11 +63,7 @@ class Supervisor:
     def __exit__(self, kind: object, error: object, trace: object) -> None:
         if self._process is not None:
             self._process.terminate()
-            try:
-                self._process.wait(_EXIT_S)
-            except subprocess.TimeoutExpired:
-                self._process.kill()
-                self._process.wait()
+            wait_or_kill(self._process, _EXIT_S)
 
     @property
     def pid(self) -> int | None:

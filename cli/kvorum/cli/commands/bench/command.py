@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import signal
 from collections.abc import Callable, Sequence
 from dataclasses import asdict
 from functools import partial
@@ -27,6 +28,7 @@ from kvorum.tools.bench.results import (
 )
 from kvorum.tools.connection import ConnectionOptions
 from kvorum.tools.errors import ExitCode, UsageError
+from kvorum.tools.processes import interrupted_by
 
 if TYPE_CHECKING:
     from kvorum.tools.bench.runner import Benchmark, BenchResult
@@ -236,11 +238,10 @@ def _measure_cluster(
     connection: ConnectionOptions, rounds: int, *, quick: bool, as_json: bool
 ) -> int:
     from kvorum.tools.bench import cluster  # noqa: PLC0415  # only this form needs it
-    from kvorum.tools.bench.runner import stoppable  # noqa: PLC0415  # as above
 
     _reject_flags(_LOCAL_FLAGS, "--endpoints")
     tokens = _PROMPT_TOKENS // 4 if quick else _PROMPT_TOKENS
-    with stoppable():
+    with interrupted_by(signal.SIGTERM):
         rows = cluster.measure(connection, tokens, rounds, print_progress)
     table, value = cluster.table(rows), {"rounds": rounds, "prompts": list(map(asdict, rows))}
     print_result(as_json, value, f"{table.title}\n{table.plain()}")

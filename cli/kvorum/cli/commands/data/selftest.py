@@ -15,6 +15,7 @@ from kvorum.tools.connection import ConnectionOptions, run_admin
 from kvorum.tools.doctor.selftest import (
     run,
 )
+from kvorum.tools.processes import interrupted_by
 from kvorum.tools.text import format_count
 
 _WAIT_S_MAX: Final = 3_600.0
@@ -37,11 +38,8 @@ def command(*, wait_s: float, connection: ConnectionOptions, as_json: bool) -> N
     them. Fails if a member does not become ready. With host nodes, it also checks the one that this
     machine uses.
     """
-    before = signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that it cleans up
-    try:
+    with interrupted_by(signal.SIGTERM):
         nodes, shards, host = run_admin(connection, lambda admin: run(admin, connection, wait_s))
-    finally:
-        signal.signal(signal.SIGTERM, before)
     lines = [
         f"{format_count(nodes, 'node')} ready",
         *(f"{tier} tier: verified {format_count(len(shards[tier]), 'shard')}" for tier in Tier),

@@ -11,9 +11,10 @@ import pytest
 
 from kvorum.node.bulk.shm import shared_file
 from kvorum.node.runtime.arena import Arena
-from kvorum.tools.chaos.faults.processes import family, flip_in_arena, server_at
+from kvorum.tools.chaos.faults.processes import flip_in_arena, server_at
 from kvorum.tools.errors import UnsupportedError
 from kvorum.tools.local.ports import LOOPBACK
+from kvorum.tools.processes import family
 
 
 def test_a_server_is_found_by_its_port_until_it_is_gone() -> None:

@@ -19,6 +19,7 @@ from kvorum.core.errors import KvorumError, install_hint
 from kvorum.tools.bench.installation import CURRENT, Installation
 from kvorum.tools.local.cluster import LocalCluster, LocalSettings
 from kvorum.tools.local.ports import LOOPBACK, free_ports
+from kvorum.tools.processes import wait_or_kill
 
 START_S: Final = 30.0
 _POLL_S: Final = 0.05
@@ -100,11 +101,7 @@ def process(name: str, command: Sequence[str], scratch: Path) -> Iterator[subpro
         yield running
     finally:
         running.terminate()
-        try:
-            running.wait(_END_S)
-        except subprocess.TimeoutExpired:
-            running.kill()
-            running.wait()
+        wait_or_kill(running, _END_S)
 
 
 def wait_for_port(name: str, running: subprocess.Popen[bytes], port: int, scratch: Path) -> None:

@@ -10,24 +10,16 @@ from pathlib import Path
 from typing import Final
 
 from kvorum.tools.errors import UnsupportedError
+from kvorum.tools.processes import family
 
 _LISTEN: Final = "0A"
 _ARENA_FILE: Final = "/memfd:kvorum-arena"
 _SCAN_BYTES: Final = 16 << 20
 
 
-def family(pid: int) -> list[int]:
-    """Return a process and its children: a node is two processes."""
-    children = []
-    for path in Path(f"/proc/{pid}/task").glob("*/children"):
-        with contextlib.suppress(OSError):  # a thread that ended
-            children += path.read_text().split()
-    return [pid, *map(int, children)]
-
-
 def send(pid: int, number: signal.Signals) -> None:
     """Signal both processes of a node, ignoring those that have exited."""
-    for one in family(pid):
+    for one in list(family(pid)):  # a killed process no longer lists its children
         with contextlib.suppress(ProcessLookupError):
             os.kill(one, number)
 
