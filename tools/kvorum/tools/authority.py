@@ -16,7 +16,7 @@ import contextlib
 import ipaddress
 import os
 import secrets
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -30,7 +30,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from kvorum.core import limits
 from kvorum.system.files import AtomicFiles, read_bytes
-from kvorum.tools.errors import FileError, UsageError
+from kvorum.tools.errors import FileError, UsageError, file_errors
 
 NODES: Final = "nodes"
 CLIENTS: Final = "clients"
@@ -82,7 +82,7 @@ class Authority:
 
     def discard(self, folder: str, name: str) -> None:
         """Delete a certificate and its key, so that it is not renewed."""
-        with _file_errors():
+        with file_errors("delete", "DIRECTORY"):
             for suffix in ("pem", "key"):
                 (self._directory / folder / f"{name}.{suffix}").unlink(missing_ok=True)
 
@@ -142,7 +142,7 @@ class Authority:
             )
         kept = [one for one in _load_certificates(self._bundle) if one != old]
         write_files({self._bundle: _pem(kept)}, replace=True)
-        with _file_errors():
+        with file_errors("delete", "DIRECTORY"):
             self._previous_key.unlink()
         return _info(self._bundle, old, "ca")
 
@@ -213,7 +213,7 @@ def write_files(files: Mapping[Path, bytes], *, replace: bool) -> None:
     for path in () if replace else files:
         if os.path.lexists(path):
             raise FileError(f"{path} already exists", hint="`kvorum certs renew` replaces it")
-    with _file_errors(), AtomicFiles(is_shared=True, replace=replace) as staged:
+    with file_errors("write", "DIRECTORY"), AtomicFiles(is_shared=True, replace=replace) as staged:
         for path, content in files.items():
             path.parent.mkdir(mode=0o700, exist_ok=True)
             with staged.create(path, 0o600) as file:
@@ -231,14 +231,6 @@ def _set_access(fd: int, path: Path) -> None:
     os.fchmod(fd, old.st_mode & 0o777)
     with contextlib.suppress(PermissionError):
         os.fchown(fd, old.st_uid, old.st_gid)
-
-
-@contextlib.contextmanager
-def _file_errors() -> Iterator[None]:
-    try:
-        yield
-    except OSError as error:
-        raise FileError(f"{error.filename}: {error.strerror}", field="DIRECTORY") from error
 
 
 def _new_ca(cluster: str) -> tuple[_Key, x509.Certificate]:
@@ -326,7 +318,7 @@ def _load_key(path: Path) -> _Key:
 
 
 def _read(path: Path) -> bytes:
-    with _file_errors():
+    with file_errors("read", "DIRECTORY"):
         return read_bytes(path, limits.PEM_FILE_BYTES_MAX, "DIRECTORY")
 
 

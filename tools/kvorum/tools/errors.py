@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import enum
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from typing import Any, ClassVar
 
 from kvorum.core.errors import (
@@ -96,6 +97,16 @@ class FileError(CommandError):
 
     code = "FILE"
     exit_code = ExitCode.USAGE
+
+
+@contextmanager
+def file_errors(action: str, field: str = "", path: object = None) -> Iterator[None]:
+    """Turn an `OSError` into the `FileError` "cannot ACTION PATH", by default with its own path."""
+    try:
+        yield
+    except OSError as error:
+        message = f"cannot {action} {path or error.filename}: {error.strerror or error}"
+        raise FileError(message, field=field) from error
 
 
 def exit_code_for(error: KvorumError) -> ExitCode:

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from kvorum.tools.errors import FileError
+from kvorum.tools.errors import file_errors
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
@@ -34,7 +34,5 @@ def open_figure(path: Path, size_inches: tuple[float, float]) -> Iterator[Figure
 
     figure = Figure(figsize=size_inches, layout="constrained")
     yield figure
-    try:
+    with file_errors("write", "--plot", path):
         figure.savefig(path, metadata={"Description": _MARK})
-    except OSError as error:
-        raise FileError(f"cannot write {path}: {error.strerror}", field="--plot") from error

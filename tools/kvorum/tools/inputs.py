@@ -18,7 +18,7 @@ from kvorum.core.errors import (
 from kvorum.core.limits import CLUSTER_FILE_CHARS_MAX
 from kvorum.placement.cluster_file import ClusterFile
 from kvorum.system.files import read_text
-from kvorum.tools.errors import FileError, UsageError
+from kvorum.tools.errors import FileError, UsageError, file_errors
 
 
 def read_file(path: Path, flag: str, bytes_max: int = limits.SETTINGS_FILE_BYTES_MAX) -> str:
@@ -53,13 +53,10 @@ def open_log(name: str) -> Iterator[BinaryIO]:
     """Open the log. A pipe is copied to a temporary file, because the log is read twice."""
     if name == "-" and sys.stdin.isatty():
         raise UsageError("no log was given", field="log", hint="name a file, or pipe it to stdin")
-    try:
-        with ExitStack() as stack:
-            file = sys.stdin.buffer if name == "-" else stack.enter_context(Path(name).open("rb"))
-            if not file.seekable():
-                copy = stack.enter_context(tempfile.TemporaryFile())
-                shutil.copyfileobj(file, copy)
-                file = copy
-            yield file
-    except OSError as error:
-        raise FileError(f"cannot read {name}: {error.strerror or error}", field="log") from error
+    with file_errors("read", "log", name), ExitStack() as stack:
+        file = sys.stdin.buffer if name == "-" else stack.enter_context(Path(name).open("rb"))
+        if not file.seekable():
+            copy = stack.enter_context(tempfile.TemporaryFile())
+            shutil.copyfileobj(file, copy)
+            file = copy
+        yield file

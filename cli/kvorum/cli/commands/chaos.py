@@ -30,7 +30,7 @@ from kvorum.tools.chaos.scenarios import SCENARIOS, Scenario
 from kvorum.tools.chaos.target_cluster import TargetCluster, missing
 from kvorum.tools.chaos.target_release import ReleaseTarget
 from kvorum.tools.chaos.workloads.eventual import BLOCKS_MAX
-from kvorum.tools.errors import ExitCode, FileError, UsageError
+from kvorum.tools.errors import ExitCode, FileError, UsageError, file_errors
 from kvorum.tools.inputs import read_file
 from kvorum.tools.text import Table
 
@@ -170,7 +170,8 @@ def run(  # noqa: PLR0913  # click gives each flag as an argument
             token = tenant_token(token) or mounted_token()
             outcome = run_on_release(chosen, plan, cluster, token, helm)
     if report is not None:
-        _write(report, outcome)
+        with file_errors("write", "--report", report):
+            report.write_text(json.dumps(outcome.as_json(), indent=2) + "\n", encoding="utf-8")
     if plot is not None:
         from kvorum.tools.chaos import report as plots  # noqa: PLC0415  # an extra
 
@@ -247,13 +248,6 @@ def _is_report(path: Path) -> bool:
     except (FileError, TooLargeError, ValueError, RecursionError):
         return False
     return isinstance(value, dict) and value.keys() >= {"scenario", "passed", "criteria"}
-
-
-def _write(path: Path, outcome: ChaosReport) -> None:
-    try:
-        path.write_text(json.dumps(outcome.as_json(), indent=2) + "\n", encoding="utf-8")
-    except OSError as error:
-        raise FileError(f"cannot write {path}: {error.strerror}", field="--report") from error
 
 
 def _show(outcome: ChaosReport) -> None:

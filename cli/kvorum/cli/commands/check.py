@@ -7,10 +7,10 @@ from pathlib import Path
 import click
 
 from kvorum.cli.output import common_options, print_result
-from kvorum.client.history import History, Report, read_histories
+from kvorum.client.history import Report, read_histories
 from kvorum.client.history.check import judge
 from kvorum.client.history.linearizability import STEPS_MAX
-from kvorum.tools.errors import ExitCode, FileError
+from kvorum.tools.errors import ExitCode, file_errors
 from kvorum.tools.text import format_count
 
 
@@ -36,16 +36,11 @@ def command(files: tuple[Path, ...], steps: int, as_json: bool) -> int:
     Pass the files of all clients of a run together. Exits with 0 only if the files are complete,
     have operations, and every key was decided and is consistent.
     """
-    report = judge(_read(files), steps)
+    with file_errors("read", "FILE"):
+        history = read_histories(files)
+    report = judge(history, steps)
     print_result(as_json, report.as_json(), _text(report))
     return ExitCode.OK if report.ok else ExitCode.FAILURE
-
-
-def _read(files: tuple[Path, ...]) -> History:
-    try:
-        return read_histories(files)
-    except OSError as error:
-        raise FileError(f"cannot read {error.filename}: {error.strerror}", field="FILE") from error
 
 
 def _text(report: Report) -> str:

@@ -34,7 +34,7 @@ from kvorum.placement.credentials import initial_host_token, token_digest
 from kvorum.placement.slots import SlotMap
 from kvorum.placement.tenancy import Tenant
 from kvorum.placement.topology import ClusterMap, Member
-from kvorum.tools.errors import FileError, UsageError
+from kvorum.tools.errors import FileError, UsageError, file_errors
 from kvorum.tools.inputs import read_cluster_file, read_file
 from kvorum.tools.install.inventory import FILE as INVENTORY_FILE
 from kvorum.tools.install.inventory import (
@@ -266,15 +266,11 @@ def _grid(cluster: str, zones: str, shards: int, address: str, port: int) -> tup
 
 
 def _create_empty(directory: Path) -> None:
-    try:
+    with file_errors("create", "DIRECTORY", directory):
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         if not any(directory.iterdir()):
             (directory / "nodes").mkdir(mode=0o700)  # fails if another run got here first
             return
-    except OSError as error:
-        raise FileError(
-            f"cannot create {directory}: {error.strerror}", field="DIRECTORY"
-        ) from error
     raise FileError(
         f"{directory} is not empty",
         field="DIRECTORY",

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, suppress
 from pathlib import Path
 from typing import Final, Protocol
 from urllib.parse import unquote, urlsplit
@@ -12,7 +12,7 @@ from urllib.parse import unquote, urlsplit
 from kvorum.core.errors import install_hint
 from kvorum.system.files import sync_path
 from kvorum.system.paths import exists
-from kvorum.tools.errors import FileError, UsageError
+from kvorum.tools.errors import FileError, UsageError, file_errors
 
 _SCHEMES: Final = ("s3", "s3a", "gs", "az", "azure", "abfs", "abfss")
 _FIELD: Final = "LOCATION"
@@ -119,14 +119,8 @@ class Directory:
             if self._path.exists() and self.is_empty():
                 self._path.rmdir()
 
-    @contextmanager
-    def _errors(self, action: str) -> Iterator[None]:
-        try:
-            yield
-        except OSError as error:
-            raise FileError(
-                f"cannot {action} {self._path}: {error.strerror}", field=_FIELD
-            ) from error
+    def _errors(self, action: str) -> AbstractContextManager[None]:
+        return file_errors(action, _FIELD, self._path)
 
 
 class Bucket:

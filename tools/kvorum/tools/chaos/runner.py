@@ -41,7 +41,7 @@ from kvorum.tools.chaos.workloads.hosts import HostWorkload
 from kvorum.tools.chaos.workloads.strong import NAMESPACE as STRONG
 from kvorum.tools.chaos.workloads.strong import StrongWorkload
 from kvorum.tools.chaos.workloads.survivors import SurvivorWorkload
-from kvorum.tools.errors import FileError, UnsupportedError, UsageError
+from kvorum.tools.errors import FileError, UnsupportedError, UsageError, file_errors
 from kvorum.tools.inputs import read_cluster_file
 from kvorum.tools.local import trial_files
 from kvorum.tools.local.cluster import LocalSettings
@@ -538,14 +538,12 @@ def output_directory(log_dir: Path | None) -> Iterator[Path]:
         with temporary_directory() as path:
             yield path
         return
-    try:
+    with file_errors("create", "--log-dir", log_dir):
         log_dir.mkdir(parents=True, exist_ok=True)
         if any(log_dir.iterdir()):
             raise FileError(
                 f"{log_dir} is not empty", field="--log-dir", limit="an empty directory"
             )
-    except OSError as error:
-        raise FileError(f"cannot create {log_dir}: {error.strerror}", field="--log-dir") from error
     yield log_dir
     with suppress(OSError):  # the outcome matters more
         trial_files.remove_state(log_dir)

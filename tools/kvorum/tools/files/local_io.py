@@ -21,7 +21,7 @@ from kvorum.core.errors import InvalidArgumentError
 from kvorum.core.parsing.documents import parse_json
 from kvorum.core.tokens import token_array
 from kvorum.system.files import atomic_write, read_bytes, read_text
-from kvorum.tools.errors import FileError, UsageError
+from kvorum.tools.errors import FileError, UsageError, file_errors
 from kvorum.tools.files.block_format import TokenArray
 
 if TYPE_CHECKING:
@@ -43,7 +43,7 @@ def open_source(path: str) -> Iterator[io.BufferedIOBase]:
     Raises:
         FileError: it cannot be read or is not seekable.
     """
-    try:
+    with file_errors("read", "FILE", path):
         if path == STANDARD:
             with tempfile.TemporaryFile() as spool:
                 shutil.copyfileobj(sys.stdin.buffer, spool)
@@ -54,8 +54,6 @@ def open_source(path: str) -> Iterator[io.BufferedIOBase]:
                 if not file.seekable():
                     raise FileError(f"{path} is not a regular file", field="FILE")
                 yield file
-    except OSError as error:
-        raise FileError(f"cannot read {path}: {error.strerror}", field="FILE") from error
 
 
 @contextlib.contextmanager

@@ -65,14 +65,14 @@ class ChainClient:
             raise miss_error(hit.reason, blocks_there(len(hit.blocks), count))
         return hit
 
-    def fetch(self, hit: Hit, count: int) -> list[memoryview]:
+    def fetch(self, hit: Hit, count: int, into: memoryview | None = None) -> list[memoryview]:
         """Return at least `count` blocks of a hit.
 
         Raises:
             NotFoundError: fewer arrived intact.
             KvorumError: the cluster is unavailable.
         """
-        fetched = self._client.fetch(hit, deadline_s=self._timeout_s)
+        fetched = self._client.fetch(hit, into=into, deadline_s=self._timeout_s)
         if len(fetched.blocks) < count:
             raise miss_error(
                 fetched.reason, f"{len(fetched.blocks)} of {format_count(count, 'block')} arrived"
@@ -94,11 +94,7 @@ class ChainClient:
             raise ChecksumError(
                 f"the blocks have {size} bytes", field="payload", limit=f"{into.nbytes} bytes"
             )
-        fetched = self._client.fetch(hit, into=into, deadline_s=self._timeout_s)
-        if len(fetched.blocks) < count:
-            raise miss_error(
-                fetched.reason, f"{len(fetched.blocks)} of {format_count(count, 'block')} arrived"
-            )
+        self.fetch(hit, count, into)
 
 
 def blocks_there(found: int, wanted: int) -> str:
@@ -132,14 +128,6 @@ def measure(file: io.BufferedIOBase, limit: int) -> FileRecord:
         block_format.check_file_size(size, limit)
     file.seek(0)
     return FileRecord(digest.digest(), size)
-
-
-def read_into(file: io.BufferedIOBase, data: memoryview) -> int:
-    """Fill `data` from the file; return how many bytes there were."""
-    done = 0
-    while done < data.nbytes and (count := file.readinto(data[done:])):
-        done += count
-    return done
 
 
 def check_unchanged(record: FileRecord, digest: hashlib._Hash) -> None:
@@ -245,7 +233,7 @@ class FileStore:
         digest = hashlib.sha256()
         for extent, size in enumerate(block_format.extent_sizes(record.size)):
             data = buffer[:size]
-            if read_into(file, data) != size:
+            if file.readinto(data) != size:
                 raise changed()
             digest.update(data)
             blocks = block_format.cut(data, block_format.BLOCK_BYTES)

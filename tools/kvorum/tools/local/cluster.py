@@ -15,7 +15,7 @@ import secrets
 import shutil
 import sys
 import time
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Final, Self
@@ -32,7 +32,7 @@ from kvorum.placement.slots import SlotMap
 from kvorum.placement.tenancy import Tenant
 from kvorum.placement.topology import ClusterMap, Member
 from kvorum.system.files import atomic_write
-from kvorum.tools.errors import FileError
+from kvorum.tools.errors import file_errors
 from kvorum.tools.install.node_settings import CLUSTER_FILE, HOST_TOKEN_FILE
 from kvorum.tools.local import trial_files
 from kvorum.tools.local.node_process import NodeProcess, never, wait_all_ready
@@ -125,12 +125,10 @@ def write_private(path: Path, text: str) -> None:
     Raises:
         FileError: it cannot be written.
     """
-    try:
+    with file_errors("write", "FILE", path):
         path.parent.mkdir(parents=True, exist_ok=True)
         with atomic_write(path, 0o600, is_shared=True) as file:
             file.write(text.encode())
-    except OSError as error:
-        raise FileError(f"cannot write {path}: {error.strerror}", field="FILE") from error
 
 
 class LocalCluster:
@@ -246,7 +244,7 @@ class LocalCluster:
         directory = settings.directory or self._held.enter_context(temporary_directory())
         self._directory = directory
         cluster_file = settings.cluster_file or directory / CLUSTER_FILE
-        with _file_errors():
+        with file_errors("use"):
             trial_files.check_cluster_file(cluster_file)
             directory.mkdir(mode=0o700, parents=True, exist_ok=True)
             self._held.enter_context(trial_files.locked(directory, "directory"))
@@ -255,7 +253,7 @@ class LocalCluster:
         deadline = time.monotonic() + settings.start_s
         for draw in range(1, _PORT_DRAWS_MAX + 1):
             ports = self._ports(settings.port, "port")
-            with _file_errors():
+            with file_errors("use"):
                 self._write_files(directory, ports)
             if settings.resp:
                 resp_ports = self._ports(settings.resp_port, "resp_port")
@@ -560,14 +558,6 @@ class LocalCluster:
         self._processes.clear()
         self._edges.clear()
         self._hosts.clear()
-
-
-@contextlib.contextmanager
-def _file_errors() -> Iterator[None]:
-    try:
-        yield
-    except OSError as error:
-        raise FileError(f"cannot use {error.filename}: {error.strerror}") from error
 
 
 def _applies(flag: str, role: str) -> bool:
