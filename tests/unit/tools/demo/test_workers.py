@@ -13,7 +13,6 @@ from multiprocessing.connection import Connection
 import pytest
 
 from kvorum.tools.demo import workers
-from kvorum.tools.demo import workers as messages
 from kvorum.tools.demo.workers import Worker, WorkerSpec
 from kvorum.tools.errors import CommandError
 
@@ -37,7 +36,7 @@ def die(_pipe: Connection, _: WorkerSpec) -> None:
 
 
 def hang(pipe: Connection, _: WorkerSpec) -> None:
-    pipe.send(messages.Started(0.0))
+    pipe.send(0.0)
     time.sleep(WAIT_S)
 
 
@@ -47,11 +46,11 @@ def send_unexpected(pipe: Connection, _: WorkerSpec) -> None:
 
 def echo(pipe: Connection, _: WorkerSpec) -> None:
     """Echo requests until the pipe closes, like a healthy worker."""
-    pipe.send(messages.Started(0.5))
+    pipe.send(0.5)
     try:
         while True:
             request = pipe.recv()
-            pipe.send(messages.ReplicaCount(request.zones))
+            pipe.send(request.keywords["zones"])
     except EOFError:
         return
 
@@ -122,7 +121,7 @@ def test_worker_is_killed_when_the_demo_fails(monkeypatch: pytest.MonkeyPatch) -
 def test_a_worker_ends_when_its_pipe_closes(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(workers, "worker_main", echo)
     with Worker(spec("worker-x")) as worker:
-        assert worker.started(WAIT_S).load_s == 0.5
+        assert worker.started(WAIT_S) == 0.5
         assert worker.await_replicas("?", 2, 1.0) == 2
         process = worker._process
     assert process.exitcode == 0

@@ -82,7 +82,7 @@ def check_installed() -> None:
         )
 
 
-def kv_bytes_per_token(name: str, cache: Path | None = None) -> int:
+def kv_bytes_per_token(name: str) -> int:
     """Estimate the KV size of one token from the model's configuration.
 
     Raises:
@@ -91,7 +91,7 @@ def kv_bytes_per_token(name: str, cache: Path | None = None) -> int:
     from transformers import AutoConfig
 
     try:
-        config = AutoConfig.from_pretrained(name, **_hub_options(cache)).get_text_config()
+        config = AutoConfig.from_pretrained(name, **_hub_options()).get_text_config()
         heads = getattr(config, "num_key_value_heads", None) or config.num_attention_heads
         size = getattr(config, "head_dim", None) or config.hidden_size // config.num_attention_heads
         return int(config.num_hidden_layers * 2 * heads * size * _FLOAT32_BYTES)
@@ -103,14 +103,14 @@ def kv_bytes_per_token(name: str, cache: Path | None = None) -> int:
         ) from error
 
 
-def load(name: str, cache: Path | None = None) -> tuple[Any, Any]:
+def load(name: str) -> tuple[Any, Any]:
     """Return the tokenizer and the model, in float32 so that rounding does not change answers."""
     from transformers import AutoModelForCausalLM, AutoTokenizer
 
     if name == TINY:
         return _build_tiny()
-    tokenizer = AutoTokenizer.from_pretrained(name, **_hub_options(cache))
-    model = AutoModelForCausalLM.from_pretrained(name, dtype="float32", **_hub_options(cache))
+    tokenizer = AutoTokenizer.from_pretrained(name, **_hub_options())
+    model = AutoModelForCausalLM.from_pretrained(name, dtype="float32", **_hub_options())
     return tokenizer, model.eval()
 
 
@@ -124,8 +124,8 @@ def quiet_libraries() -> None:
     logging.disable_progress_bar()
 
 
-def _hub_options(cache: Path | None) -> dict[str, Any]:
-    directory = cache or os.environ.get("KVORUM_CACHE_DIR") or None
+def _hub_options() -> dict[str, Any]:
+    directory = os.environ.get("KVORUM_CACHE_DIR") or None
     return {"cache_dir": directory, "trust_remote_code": False}
 
 

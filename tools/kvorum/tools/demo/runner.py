@@ -9,7 +9,6 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterator
 from dataclasses import asdict, dataclass
-from pathlib import Path
 from typing import Final, TypeAlias
 
 from kvorum.tools.demo import model, prompts
@@ -25,7 +24,7 @@ Progress: TypeAlias = Callable[[str], None]
 
 ZONES: Final = 3
 REPLICAS: Final = 2
-MEMORY_BYTES_DEFAULT: Final = 256 << 20
+_MEMORY_BYTES_MIN: Final = 256 << 20
 
 _ARENA_TOKENS: Final = 4096
 _START_S: Final = 3600.0  # includes the download
@@ -66,16 +65,12 @@ class DemoOptions:
         short: six questions with short answers instead of sixteen.
         seed: selects, per question, whether plain generation runs first.
         lookup_budget_s: the lookup budget; None for the client's default.
-        memory_bytes: each node's arena size; None to size it for the model.
-        cache: the download directory; None for $KVORUM_CACHE_DIR or the Hugging Face cache.
     """
 
     model: str = model.REAL
     short: bool = False
     seed: int = 1
     lookup_budget_s: float | None = None
-    memory_bytes: int | None = None
-    cache: Path | None = None
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "model", model.ALIASES.get(self.model, self.model))
@@ -115,13 +110,13 @@ def run_demo(options: DemoOptions, progress: Progress = lambda _: None) -> DemoR
     model.check_installed()
     progress(f"starting {ZONES} zones and loading {options.model} in two workers")
     tiny = options.model == model.TINY
-    token_bytes = 0 if tiny else model.kv_bytes_per_token(options.model, options.cache)
-    memory_bytes = options.memory_bytes or max(MEMORY_BYTES_DEFAULT, _ARENA_TOKENS * token_bytes)
+    token_bytes = 0 if tiny else model.kv_bytes_per_token(options.model)
+    memory_bytes = max(_MEMORY_BYTES_MIN, _ARENA_TOKENS * token_bytes)
     settings = LocalSettings(zones=ZONES, memory_bytes=memory_bytes)
     with LocalCluster(settings) as cluster, _workers(options, cluster) as workers:
         for worker in workers:
             with reminders(progress, f"loading the model in {worker.spec.name}"):
-                load_s = worker.started(_START_S).load_s
+                load_s = worker.started(_START_S)
             progress(f"{worker.spec.name} in zone {worker.spec.zone} is ready after {load_s:.1f} s")
         stage = _Session(options, workers, progress)
         for question in options.questions[: options.main_questions]:
@@ -210,7 +205,6 @@ def _workers(options: DemoOptions, cluster: LocalCluster) -> Iterator[list[Worke
                         zone=zone,
                         endpoints=cluster.endpoints,
                         model=options.model,
-                        cache=options.cache,
                         block_tokens=options.block_tokens,
                         max_new_tokens=options.max_new_tokens,
                         lookup_budget_s=options.lookup_budget_s,

@@ -1,5 +1,8 @@
 """The demo's worker processes, each with a model and a client, and their pipe protocol.
 
+A worker's first message is the time that loading took. A request is then a method of its
+`WorkerServer` with the arguments, and the reply is the result.
+
 Every call has a deadline, and a worker exits when its pipe closes, so neither side can hang.
 """
 
@@ -12,24 +15,22 @@ import os
 import signal
 import time
 import traceback
-from collections.abc import Mapping
+from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 from multiprocessing.connection import Connection
-from pathlib import Path
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Final, Self, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Self, TypeVar
 
 from kvorum.tools.demo import model
 from kvorum.tools.demo import prompts as script
+from kvorum.tools.demo.report import Measurement
 from kvorum.tools.errors import CommandError
 
 if TYPE_CHECKING:
     from kvorum.client import Client
     from kvorum.client.engines.transformers import CachedGenerator, Generation
 
-
-Request: TypeAlias = "GenerateRequest | AwaitReplicas"
-Reply: TypeAlias = "Started | GenerateResponse | ReplicaCount | Failure"
 
 NAMESPACE: Final = "demo"
 THREADS_MAX: Final = 8
@@ -57,56 +58,6 @@ class WorkerSpec:
     block_tokens: int
     max_new_tokens: int
     lookup_budget_s: float | None
-    cache: Path | None = None
-
-
-@dataclass(frozen=True, slots=True)
-class GenerateRequest:
-    """Answer a question twice: plainly and with the cache, in the order given."""
-
-    question: str
-    plain_first: bool
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class GenerateResponse:
-    """The reply to `GenerateRequest`; the fields are those of `kvorum.tools.demo.report.Row`."""
-
-    prompt_tokens: int
-    cached_tokens: int
-    ttft_plain_s: float
-    ttft_cached_s: float
-    lookup_s: float
-    fetch_s: float
-    total_plain_s: float
-    total_cached_s: float
-    identical: bool
-    answer: str
-    bytes_by_zone: Mapping[str, int]
-    reason: str | None
-
-
-@dataclass(frozen=True, slots=True)
-class AwaitReplicas:
-    """Wait until every full block of a question's prompt is held by `zones` zones."""
-
-    question: str
-    zones: int
-    timeout_s: float
-
-
-@dataclass(frozen=True, slots=True)
-class ReplicaCount:
-    """The reply to `AwaitReplicas`: the fewest zones that hold one of the blocks."""
-
-    zones: int
-
-
-@dataclass(frozen=True, slots=True)
-class Started:
-    """A worker's first message, with the time that loading took."""
-
-    load_s: float
 
 
 @dataclass(frozen=True, slots=True)
@@ -161,9 +112,10 @@ def _serve(pipe: Connection, spec: WorkerSpec) -> None:
         client.connect(_CONNECT_S)
         server = WorkerServer(generator, client, prompts, spec.max_new_tokens)
         server.warm_up()
-        pipe.send(Started(time.perf_counter() - began))
+        pipe.send(time.perf_counter() - began)
         while True:
-            pipe.send(server.handle(pipe.recv()))
+            request = pipe.recv()
+            pipe.send(request(server))
 
 
 def _load(spec: WorkerSpec) -> tuple[Any, Any]:
@@ -172,7 +124,7 @@ def _load(spec: WorkerSpec) -> tuple[Any, Any]:
 
     # One worker computes at a time, and the nodes need a core only while they send.
     torch.set_num_threads(min(THREADS_MAX, torch.get_num_threads()))
-    tokenizer, language_model = model.load(spec.model, spec.cache)
+    tokenizer, language_model = model.load(spec.model)
     return language_model, tokenizer
 
 
@@ -196,15 +148,10 @@ class WorkerServer:
         tokens = self._prompts[script.QUESTIONS[0]][:_WARM_TOKENS]
         self._generator.generate(tokens, max_new_tokens=2, cached=False)
 
-    def handle(self, request: Request) -> Reply:
-        """Return the reply to a request."""
-        if isinstance(request, AwaitReplicas):
-            return self._await_replicas(request)
-        return self._ask(request)
-
-    def _ask(self, request: GenerateRequest) -> GenerateResponse:
-        tokens = self._prompts[request.question]
-        if request.plain_first:
+    def ask(self, question: str, *, plain_first: bool) -> Measurement:
+        """Answer a question twice: plainly and with the cache, in the order given."""
+        tokens = self._prompts[question]
+        if plain_first:
             plain = self._generate(tokens, cached=False)
             cached = self._generate(tokens, cached=True)
         else:
@@ -212,7 +159,7 @@ class WorkerServer:
             plain = self._generate(tokens, cached=False)
         prefix = cached.prefix
         reason = None if prefix is None else prefix.reason
-        return GenerateResponse(
+        return Measurement(
             prompt_tokens=cached.prompt_tokens,
             cached_tokens=cached.cached_tokens,
             ttft_plain_s=plain.ttft_s,
@@ -236,14 +183,15 @@ class WorkerServer:
             raise CommandError("blocks were not stored", limit=f"{_FLUSH_S:g} s")
         return result
 
-    def _await_replicas(self, request: AwaitReplicas) -> ReplicaCount:
-        tokens = self._prompts[request.question]
+    def await_replicas(self, question: str, zones: int, timeout_s: float) -> int:
+        """Wait until `zones` zones hold each block of a prompt; return the fewest that hold one."""
+        tokens = self._prompts[question]
         extras = self._generator.key_extras()
-        deadline = time.monotonic() + request.timeout_s
+        deadline = time.monotonic() + timeout_s
         while True:
-            zones = min(len(block.zones) for block in self._client.stat(tokens, extras=extras))
-            if zones >= request.zones or time.monotonic() >= deadline:
-                return ReplicaCount(zones)
+            held = min(len(block.zones) for block in self._client.stat(tokens, extras=extras))
+            if held >= zones or time.monotonic() >= deadline:
+                return held
             time.sleep(_POLL_S)
 
 
@@ -274,19 +222,20 @@ class Worker:
             self._process.kill()
         self.close()
 
-    def started(self, timeout_s: float) -> Started:
-        """Wait until the worker has loaded its model and reached the cluster."""
-        return self._receive(Started, timeout_s)
+    def started(self, timeout_s: float) -> float:
+        """Wait until the worker has loaded its model and reached the cluster; return its time."""
+        return self._receive(float, timeout_s)
 
-    def ask(self, question: str, *, plain_first: bool, timeout_s: float) -> GenerateResponse:
+    def ask(self, question: str, *, plain_first: bool, timeout_s: float) -> Measurement:
         """Let the worker answer a question twice."""
-        self._send(GenerateRequest(question, plain_first))
-        return self._receive(GenerateResponse, timeout_s)
+        self._send(partial(WorkerServer.ask, question=question, plain_first=plain_first))
+        return self._receive(Measurement, timeout_s)
 
     def await_replicas(self, question: str, zones: int, timeout_s: float) -> int:
         """Wait for `zones` copies of a prompt; return the number reached."""
-        self._send(AwaitReplicas(question, zones, timeout_s))
-        return self._receive(ReplicaCount, timeout_s + _STOP_S).zones
+        wait = WorkerServer.await_replicas
+        self._send(partial(wait, question=question, zones=zones, timeout_s=timeout_s))
+        return self._receive(int, timeout_s + _STOP_S)
 
     def close(self) -> None:
         """Stop the process, killing it after a timeout."""
@@ -296,7 +245,7 @@ class Worker:
             self._process.kill()
             self._process.join(_STOP_S)
 
-    def _send(self, request: Request) -> None:
+    def _send(self, request: Callable[[WorkerServer], object]) -> None:
         try:
             self._pipe.send(request)
         except ConnectionError:
