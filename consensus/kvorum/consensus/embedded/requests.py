@@ -22,11 +22,11 @@ import msgspec
 
 from kvorum.consensus.embedded.pysyncobj_loader import NO_OP, READMIT, REGULAR
 from kvorum.consensus.embedded.raft_state import RaftState
-from kvorum.consensus.embedded.settings import APPLY_ENTRIES_MAX
 from kvorum.consensus.embedded.storage.wal_format import FOUNDED, Admission
 from kvorum.consensus.embedded.transport.messages import Incarnation, Name
 from kvorum.consensus.errors import UnknownCommandError, outcome_unknown
 from kvorum.consensus.interface import Applied, AppliedThrough
+from kvorum.consensus.settings import APPLY_ENTRIES_MAX
 from kvorum.consensus.validation import command_error, queue_error
 from kvorum.core.errors import (
     DeadlineError,

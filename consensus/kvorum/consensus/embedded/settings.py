@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import re
 from dataclasses import dataclass
 from typing import Final
 
-from kvorum.core.config.settings import DURATION, INTEGER, SIZE, check_fields, require, setting
+from kvorum.consensus.settings import GroupSettings
+from kvorum.core.config.settings import DURATION, INTEGER, SIZE, require, setting
 
 FORMAT_VERSION: Final = 2
 """Version of the wire and disk formats."""
@@ -13,32 +15,23 @@ FORMAT_VERSION: Final = 2
 FRAME_BYTES_MAX: Final = 2 << 20
 BATCH_BYTES_MAX: Final = 1 << 20
 BATCH_ENTRIES_MAX: Final = 4_096
-COMMAND_BYTES_LIMIT: Final = 1 << 20
 SNAPSHOT_PIECE_BYTES: Final = 256 << 10
-VOTERS_MAX: Final = 7
-APPLY_ENTRIES_MAX: Final = 256
-"""Entries applied before yielding to the event loop."""
+
+_NAME: Final = re.compile(r".{1,128}", re.DOTALL)
+_NAME_LIMIT: Final = "1 to 128 characters"
 
 
 @dataclass(frozen=True, slots=True)
-class EmbeddedSettings:
-    """Settings of one replica and its group.
+class EmbeddedSettings(GroupSettings):
+    """Settings of one replica, its timers and its files.
 
     Attributes:
-        cluster: the cluster's name; frames and files of other clusters are rejected.
-        group: the group's name.
-        node: this replica's name; one of `voters`.
-        voters: names of all replicas, fixed for the group's lifetime. An even number tolerates no
-            more failures than one voter fewer.
         rejoin: whether this replica starts with an empty disk after losing its previous one.
             Without it, the replica finds that out from the first peer that knew the previous disk.
         heartbeat_s: interval between the leader's heartbeats.
         election_min_s, election_max_s: range of the randomized election timeout.
         quorum_silence_s: time without responses from a quorum after which a leader steps down.
         tick_s: timer resolution. A replica sleeps until its next deadline, but at least this long.
-        command_bytes_max: maximum size of one command.
-        proposals_max, proposals_bytes_max: maximum number and total size of pending proposals.
-        reads_max: maximum number of pending read barriers.
         inflight_max: maximum unacknowledged messages with entries per peer.
         segment_bytes: size at which the WAL starts a new segment.
         snapshot_entries, snapshot_log_bytes: log growth, in entries or bytes, that triggers a
@@ -51,20 +44,12 @@ class EmbeddedSettings:
         ballast_bytes: disk space that is set aside for the log in advance.
     """
 
-    cluster: str
-    group: str
-    node: str
-    voters: tuple[str, ...]
     rejoin: bool = False
     heartbeat_s: float = 0.125
     election_min_s: float = 0.5
     election_max_s: float = 1.0
     quorum_silence_s: float = 0.75
     tick_s: float = setting(0.03, DURATION, above=0)
-    command_bytes_max: int = setting(256 << 10, SIZE, above=0, high=COMMAND_BYTES_LIMIT)
-    proposals_max: int = setting(4_096, INTEGER, 1)
-    proposals_bytes_max: int = 64 << 20
-    reads_max: int = setting(16_384, INTEGER, 1)
     inflight_max: int = setting(8, INTEGER, 1)
     segment_bytes: int = setting(16 << 20, SIZE, above=0)
     snapshot_entries: int = setting(50_000, INTEGER, 2)
@@ -90,26 +75,13 @@ class EmbeddedSettings:
         """
         return self.election_min_s / 3
 
-    @property
-    def peers(self) -> tuple[str, ...]:
-        """The other voters, sorted."""
-        return tuple(sorted(set(self.voters) - {self.node}))
-
     def validate(self) -> None:
         """Check each setting and the constraints between settings.
 
         Raises:
             InvalidArgumentError: a setting is invalid; the error names it and its limit.
         """
-        for name in ("cluster", "group"):
-            require(self, f"consensus.{name}", _is_name(getattr(self, name)), _NAME_LIMIT)
-        require(self, "consensus.voters", all(map(_is_name, self.voters)), _NAME_LIMIT)
-        are_distinct = 0 < len(set(self.voters)) == len(self.voters) <= VOTERS_MAX
-        require(self, "consensus.voters", are_distinct, f"1 to {VOTERS_MAX} distinct names")
-        require(self, "consensus.node", self.node in self.voters, "one of voters")
-        check_fields(self, "consensus.")
-        has_room = self.proposals_bytes_max >= self.command_bytes_max
-        require(self, "consensus.proposals_bytes_max", has_room, "at least command_bytes_max")
+        self._check_group(_NAME, _NAME_LIMIT)
         fits = self.segment_bytes <= self.snapshot_log_bytes < self.log_bytes_max
         limit = "at least segment_bytes, below log_bytes_max"
         require(self, "consensus.snapshot_log_bytes", fits, limit)
@@ -124,10 +96,3 @@ class EmbeddedSettings:
         require(self, "consensus.election_max_s", is_range, "above election_min_s")
         is_within = self.election_min_s <= self.quorum_silence_s <= self.election_max_s
         require(self, "consensus.quorum_silence_s", is_within, "election_min_s to election_max_s")
-
-
-_NAME_LIMIT: Final = "1 to 128 characters"
-
-
-def _is_name(text: str) -> bool:
-    return 0 < len(text) <= 128

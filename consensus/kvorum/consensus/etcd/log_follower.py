@@ -27,9 +27,10 @@ from kvorum.consensus.etcd.connection import (
     wait_to_retry,
 )
 from kvorum.consensus.etcd.schema import Keys
-from kvorum.consensus.etcd.settings import APPLY_ENTRIES_MAX, PAGE_BYTES_MAX
+from kvorum.consensus.etcd.settings import PAGE_BYTES_MAX
 from kvorum.consensus.etcd.snapshots import SnapshotLoader
 from kvorum.consensus.etcd.state import Applier, Registration, ReplicaState
+from kvorum.consensus.settings import APPLY_ENTRIES_MAX
 from kvorum.core.pacing.backoff import Backoff
 
 log = logging.getLogger(__name__)

@@ -6,8 +6,9 @@ import re
 from dataclasses import dataclass, field
 from typing import Final
 
+from kvorum.consensus.settings import GroupSettings
 from kvorum.consensus.validation import is_loopback
-from kvorum.core.config.settings import DURATION, INTEGER, SIZE, check_fields, require, setting
+from kvorum.core.config.settings import DURATION, INTEGER, SIZE, require, setting
 from kvorum.core.errors import InvalidArgumentError
 from kvorum.core.parsing.values import split_address
 from kvorum.system.tls_files import TlsFiles
@@ -19,14 +20,10 @@ BATCH_COMMANDS_MAX: Final = 120
 """Commands per transaction. etcd allows 128 operations by default."""
 BATCH_BYTES_MAX: Final = 1 << 20
 """Command bytes per transaction. etcd allows requests of 1.5 MiB by default."""
-COMMAND_BYTES_LIMIT: Final = 1 << 20
 PAGE_BYTES_MAX: Final = 32 << 20
 """Entry bytes per read while a replica catches up."""
-APPLY_ENTRIES_MAX: Final = 256
-"""Entries applied before yielding to the event loop."""
 DELETE_ENTRIES_MAX: Final = 1_000
 """Entries deleted per compaction request."""
-VOTERS_MAX: Final = 7
 ENDPOINTS_MAX: Final = 16
 
 _NAME: Final = re.compile(r"[A-Za-z0-9._-]{1,128}")
@@ -50,14 +47,10 @@ class EtcdTls:
 
 
 @dataclass(frozen=True, slots=True)
-class EtcdSettings:
+class EtcdSettings(GroupSettings):
     """Settings of one replica, its group and its etcd cluster.
 
     Attributes:
-        cluster: the cluster's name; keys of another cluster are rejected.
-        group: the group's name.
-        node: this replica's name; one of `voters`.
-        voters: names of all replicas of the group.
         endpoints: host:port addresses of one etcd cluster, tried in order.
         prefix: prefix of all keys, as a path without a leading or trailing slash.
         tls: certificates, or files that are reloaded; None only if all endpoints are loopback.
@@ -66,18 +59,11 @@ class EtcdSettings:
         call_s: timeout for one etcd call, after which its outcome is unknown.
         silence_s: time without a response after which a watch is restarted.
         backoff_min_s, backoff_max_s: range of the delay between retries.
-        command_bytes_max: maximum size of one command.
-        proposals_max, proposals_bytes_max: maximum number and total size of pending proposals.
-        reads_max: maximum number of pending read barriers.
         snapshot_entries: log growth, in entries, that triggers a snapshot.
         keep_entries: entries before a snapshot that are kept for slightly lagging replicas.
         snapshot_bytes_max: maximum size of one snapshot. etcd holds two, plus one being written.
     """
 
-    cluster: str
-    group: str
-    node: str
-    voters: tuple[str, ...]
     endpoints: tuple[str, ...]
     prefix: str = "kvorum"
     tls: EtcdTls | TlsFiles | None = None
@@ -88,18 +74,9 @@ class EtcdSettings:
     silence_s: float = setting(3.0, DURATION, above=0, high=60)
     backoff_min_s: float = 0.02
     backoff_max_s: float = setting(1.0, DURATION, high=10)
-    command_bytes_max: int = setting(256 << 10, SIZE, above=0, high=COMMAND_BYTES_LIMIT)
-    proposals_max: int = setting(4_096, INTEGER, 1)
-    proposals_bytes_max: int = 64 << 20
-    reads_max: int = setting(16_384, INTEGER, 1)
     snapshot_entries: int = setting(10_000, INTEGER, 2)
     keep_entries: int = setting(1_000, INTEGER, 0)
     snapshot_bytes_max: int = setting(256 << 20, SIZE, above=0)
-
-    @property
-    def peers(self) -> tuple[str, ...]:
-        """The other voters, sorted."""
-        return tuple(sorted(set(self.voters) - {self.node}))
 
     def validate(self) -> None:
         """Check each setting and the constraints between settings.
@@ -107,15 +84,7 @@ class EtcdSettings:
         Raises:
             InvalidArgumentError: a setting is invalid; the error names it and its limit.
         """
-        for name in ("cluster", "group"):
-            require(self, f"consensus.{name}", _is_name(getattr(self, name)), _NAME_LIMIT)
-        require(self, "consensus.voters", all(map(_is_name, self.voters)), _NAME_LIMIT)
-        are_distinct = 0 < len(set(self.voters)) == len(self.voters) <= VOTERS_MAX
-        require(self, "consensus.voters", are_distinct, f"1 to {VOTERS_MAX} distinct names")
-        require(self, "consensus.node", self.node in self.voters, "one of voters")
-        check_fields(self, "consensus.")
-        has_room = self.proposals_bytes_max >= self.command_bytes_max
-        require(self, "consensus.proposals_bytes_max", has_room, "at least command_bytes_max")
+        self._check_group(_NAME, _NAME_LIMIT)
         is_range = 0 < self.backoff_min_s <= self.backoff_max_s
         require(self, "consensus.backoff_max_s", is_range, "at least backoff_min_s, itself above 0")
         self._check_connection()
@@ -127,7 +96,7 @@ class EtcdSettings:
             split_address(endpoint, "consensus.endpoints")
         is_private = self.tls is not None or all(map(is_loopback, self.endpoints))
         require(self, "consensus.endpoints", is_private, "loopback addresses, or TLS")
-        is_path = all(map(_is_name, self.prefix.split("/")))
+        is_path = all(map(_NAME.fullmatch, self.prefix.split("/")))
         require(self, "consensus.prefix", is_path, f"names ({_NAME_LIMIT}) and /")
         # Not `require`, whose error would show these secrets.
         if isinstance(self.tls, EtcdTls) and bool(self.tls.key) != bool(self.tls.chain):
@@ -138,7 +107,3 @@ class EtcdSettings:
             raise InvalidArgumentError(
                 "invalid password", field="consensus.password", limit="with a username, or neither"
             )
-
-
-def _is_name(text: str) -> bool:
-    return _NAME.fullmatch(text) is not None

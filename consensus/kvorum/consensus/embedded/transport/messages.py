@@ -14,11 +14,10 @@ import msgspec
 
 from kvorum.consensus.embedded.settings import (
     BATCH_ENTRIES_MAX,
-    COMMAND_BYTES_LIMIT,
     FRAME_BYTES_MAX,
     SNAPSHOT_PIECE_BYTES,
-    VOTERS_MAX,
 )
+from kvorum.consensus.settings import COMMAND_BYTES_LIMIT, VOTERS_MAX
 from kvorum.core.errors import InvalidArgumentError
 
 Number: TypeAlias = Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]
