@@ -16,8 +16,8 @@ import trustme
 from aetcd import rpc
 
 from kvorum.consensus.etcd.connection import CallFailedError, EtcdConnection, get, put
-from kvorum.consensus.etcd.settings import EtcdSettings, EtcdTls
-from kvorum.system.tls_files import TlsFiles
+from kvorum.consensus.etcd.settings import EtcdSettings
+from kvorum.system.tls_files import TlsFiles, TlsMaterial
 from tests.integration.consensus.etcd_server import EtcdServer
 from tests.integration.consensus.groups import EtcdGroup
 from tests.integration.support.settling import eventually_async
@@ -53,17 +53,17 @@ class TlsGroup(EtcdGroup):
             scheme="https",
         )
 
-    def tls(self, issuer: trustme.CA | None = None) -> EtcdTls:
+    def tls(self, issuer: trustme.CA | None = None) -> TlsMaterial:
         issued = (issuer or self.authority).issue_cert("n0.example.org")
         chain = b"".join(blob.bytes() for blob in issued.cert_chain_pems)
-        return EtcdTls(self.authority.cert_pem.bytes(), chain, issued.private_key_pem.bytes())
+        return TlsMaterial(self.authority.cert_pem.bytes(), chain, issued.private_key_pem.bytes())
 
     def settings(self, **changes: Any) -> EtcdSettings:
         return EtcdSettings("c", "g", "n0", ("n0",), (self.server.endpoint,), **changes)
 
     async def demand_passwords(self) -> None:
         tls = self.tls()
-        credentials = grpc.ssl_channel_credentials(tls.authority, tls.key, tls.chain)
+        credentials = grpc.ssl_channel_credentials(tls.ca, tls.key, tls.cert)
         channel = grpc.aio.secure_channel(self.server.endpoint, credentials)
         stub = rpc.AuthStub(channel)
         await stub.UserAdd(rpc.AuthUserAddRequest(name="root", password=PASSWORD), timeout=5.0)
@@ -102,9 +102,9 @@ async def test_replicas_work_over_mutual_tls(group: TlsGroup) -> None:
 async def test_connection_without_a_valid_certificate_fails(group: TlsGroup) -> None:
     stranger = trustme.CA()
     for tls in (
-        EtcdTls(group.authority.cert_pem.bytes()),
+        TlsMaterial(group.authority.cert_pem.bytes()),
         group.tls(stranger),
-        EtcdTls(stranger.cert_pem.bytes(), group.tls().chain, group.tls().key),
+        TlsMaterial(stranger.cert_pem.bytes(), group.tls().cert, group.tls().key),
         None,
     ):
         code = await failure(group.settings(tls=tls))
@@ -155,8 +155,8 @@ async def test_a_jwt_is_renewed_after_another_user_was_added(group: TlsGroup) ->
 async def test_replaced_certificate_files_are_used(group: TlsGroup, tmp_path: Path) -> None:
     paths = {name: tmp_path / f"client-{name}" for name in ("ca", "cert", "key")}
 
-    def write(tls: EtcdTls) -> None:
-        for path, pem in zip(paths.values(), (tls.authority, tls.chain, tls.key), strict=True):
+    def write(tls: TlsMaterial) -> None:
+        for path, pem in zip(paths.values(), (tls.ca, tls.cert, tls.key), strict=True):
             path.write_bytes(pem)
 
     write(group.tls(trustme.CA()))

@@ -17,11 +17,10 @@ import grpc.aio
 from aetcd import rpc
 
 from kvorum.consensus.errors import IdentityError
-from kvorum.consensus.etcd.settings import PAGE_BYTES_MAX, EtcdSettings, EtcdTls
+from kvorum.consensus.etcd.settings import PAGE_BYTES_MAX, EtcdSettings
 from kvorum.core.pacing.backoff import Backoff
 from kvorum.system.channels import open_channel
 from kvorum.system.proxy import proxy_option
-from kvorum.system.tls_files import TlsMaterial
 
 log = logging.getLogger(__name__)
 
@@ -113,12 +112,7 @@ class EtcdConnection:
         self._channel = self._open()
 
     def _open(self) -> grpc.aio.Channel:
-        settings = self._settings
-        endpoint = settings.endpoints[self._position % len(settings.endpoints)]
-        if isinstance(tls := settings.tls, EtcdTls):
-            fixed = TlsMaterial(tls.authority, tls.chain or None, tls.key or None)
-            return open_channel(endpoint, fixed, _OPTIONS)
-        return open_channel(endpoint, tls, _OPTIONS, any_owner=True)
+        return open_channel(self.endpoint, self._settings.tls, _OPTIONS, any_owner=True)
 
     @property
     def endpoint(self) -> str:

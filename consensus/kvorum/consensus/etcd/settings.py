@@ -11,7 +11,7 @@ from kvorum.consensus.validation import is_loopback
 from kvorum.core.config.settings import DURATION, INTEGER, SIZE, require, setting
 from kvorum.core.errors import InvalidArgumentError
 from kvorum.core.parsing.values import split_address
-from kvorum.system.tls_files import TlsFiles
+from kvorum.system.tls_files import TlsFiles, TlsMaterial
 
 FORMAT_VERSION: Final = 1
 """Version of the value encoding."""
@@ -30,20 +30,6 @@ _NAME: Final = re.compile(r"[A-Za-z0-9._-]{1,128}")
 _NAME_LIMIT: Final = "1 to 128 of A-Z, a-z, 0-9, '.', '_' and '-'"
 _LEASE_MIN_S: Final = 2
 """etcd's minimum lease TTL with its default election timeout."""
-
-
-@dataclass(frozen=True, slots=True)
-class EtcdTls:
-    """TLS credentials for etcd, in PEM.
-
-    Attributes:
-        authority: the CA certificates.
-        chain, key: the client certificate and key; both empty if etcd does not require them.
-    """
-
-    authority: bytes
-    chain: bytes = b""
-    key: bytes = field(default=b"", repr=False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,7 +52,7 @@ class EtcdSettings(GroupSettings):
 
     endpoints: tuple[str, ...]
     prefix: str = "kvorum"
-    tls: EtcdTls | TlsFiles | None = None
+    tls: TlsMaterial | TlsFiles | None = None
     username: str = ""
     password: str = field(default="", repr=False)
     lease_s: int = setting(3, DURATION, _LEASE_MIN_S, 60)
@@ -99,7 +85,7 @@ class EtcdSettings(GroupSettings):
         is_path = all(map(_NAME.fullmatch, self.prefix.split("/")))
         require(self, "consensus.prefix", is_path, f"names ({_NAME_LIMIT}) and /")
         # Not `require`, whose error would show these secrets.
-        if isinstance(self.tls, EtcdTls) and bool(self.tls.key) != bool(self.tls.chain):
+        if isinstance(self.tls, TlsMaterial) and bool(self.tls.key) != bool(self.tls.cert):
             raise InvalidArgumentError(
                 "invalid tls.key", field="consensus.tls.key", limit="a key and a chain, or neither"
             )

@@ -6,11 +6,12 @@ from dataclasses import replace
 
 import pytest
 
-from kvorum.consensus.etcd.settings import EtcdSettings, EtcdTls
+from kvorum.consensus.etcd.settings import EtcdSettings
 from kvorum.core.errors import InvalidArgumentError
+from kvorum.system.tls_files import TlsMaterial
 
 GOOD = EtcdSettings("c", "g", "a", ("a", "b", "c"), ("127.0.0.1:2379", "localhost:1", "[::1]:2"))
-TLS = EtcdTls(b"authority", b"chain", b"private")
+TLS = TlsMaterial(b"authority", b"chain", b"private")
 
 
 def test_defaults_are_valid() -> None:
@@ -40,7 +41,7 @@ def test_defaults_are_valid() -> None:
         ("endpoints", {"endpoints": ("etcd.example.org:2379",)}),
         ("prefix", {"prefix": ""}),
         ("prefix", {"prefix": "/a"}),
-        ("tls.key", {"tls": EtcdTls(b"authority", b"chain")}),
+        ("tls.key", {"tls": TlsMaterial(b"authority", b"chain")}),
         ("password", {"username": "u"}),
         ("password", {"password": "p"}),
         ("lease_s", {"lease_s": 1}),
