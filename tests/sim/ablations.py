@@ -99,7 +99,11 @@ RAFT: Final[dict[str, tuple[SourcePatch, ...]]] = {
     ),
     # A command that raises in the state machine halts the replica instead of returning an error.
     "h7-apply-raises": (
-        _cut("requests:Proposals._apply", "except Exception as error:", "except OSError as error:"),
+        _cut(
+            "requests:Proposals._apply",
+            "apply_entry(self._raft.machine, self._raft.settings.group, index, term, command[1:])",
+            "Applied(index, term, self._raft.machine.apply(index, command[1:]))",
+        ),
     ),
     # A proposal gets the result applied at its index, even that of another leader's command.
     "h8-answer-by-index": (

@@ -15,6 +15,7 @@ from kvorum.consensus.embedded.storage.local_disk import LocalDisk
 from kvorum.consensus.embedded.ticker import Ticker
 from kvorum.consensus.embedded.transport.grpc_streams import PeerConfig, RaftService, StreamLinks
 from kvorum.consensus.interface import Applied, StateMachine, Status, Subscriber
+from kvorum.consensus.outcomes import settle
 from kvorum.consensus.validation import check_deadline, is_loopback
 from kvorum.core import error_fields
 from kvorum.core.errors import InvalidArgumentError, KvorumError, UnavailableError
@@ -115,16 +116,7 @@ class EmbeddedConsensus:
 async def _await_callback(start_call: Callable[[Callable[[_T | KvorumError], None]], None]) -> _T:
     """Start a callback-based operation and await its result."""
     future: asyncio.Future[_T] = asyncio.get_running_loop().create_future()
-
-    def done(outcome: _T | KvorumError) -> None:
-        if future.done():  # the caller was cancelled
-            return
-        if isinstance(outcome, KvorumError):
-            future.set_exception(outcome)
-        else:
-            future.set_result(outcome)
-
-    start_call(done)
+    start_call(lambda outcome: settle(future, outcome))
     return await future
 
 

@@ -11,7 +11,6 @@ trusted (Ongaro, "Consensus: Bridging Theory and Practice", 6.4).
 from __future__ import annotations
 
 import heapq
-import logging
 import math
 from collections import deque
 from collections.abc import Callable
@@ -26,18 +25,16 @@ from kvorum.consensus.embedded.storage.wal_format import FOUNDED, Admission
 from kvorum.consensus.embedded.transport.messages import Incarnation, Name
 from kvorum.consensus.errors import UnknownCommandError, outcome_unknown
 from kvorum.consensus.interface import Applied, AppliedThrough
+from kvorum.consensus.outcomes import apply_entry
 from kvorum.consensus.settings import APPLY_ENTRIES_MAX
 from kvorum.consensus.validation import command_error, queue_error
 from kvorum.core.errors import (
     DeadlineError,
-    InternalError,
     InvalidArgumentError,
     KvorumError,
     NotLeaderError,
     OverloadedError,
 )
-
-log = logging.getLogger(__name__)
 
 _COMPLETED_MAX: Final = 1_024
 
@@ -235,16 +232,7 @@ class Proposals:
             return Applied(index, term, b"")
         if kind != REGULAR:
             raise UnknownCommandError(f"entry {index} has unknown kind {kind!r}", field="log")
-        try:
-            return Applied(index, term, self._raft.machine.apply(index, command[1:]))
-        except (UnknownCommandError, MemoryError):
-            raise
-        except Exception as error:
-            # The failure is deterministic, so it is the entry's result and the log continues (H7).
-            log.exception(
-                "state machine failed: group=%s index=%d", self._raft.settings.group, index
-            )
-            return InternalError(f"the state machine failed on entry {index}: {error!r}")
+        return apply_entry(self._raft.machine, self._raft.settings.group, index, term, command[1:])
 
     def _readmit(self, index: int, payload: bytes) -> None:
         raft = self._raft

@@ -14,7 +14,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
 import grpc
@@ -34,6 +34,7 @@ from kvorum.consensus.etcd.connection import (
 from kvorum.consensus.etcd.schema import Keys
 from kvorum.consensus.etcd.settings import BATCH_BYTES_MAX, BATCH_COMMANDS_MAX
 from kvorum.consensus.etcd.state import Applier, PendingProposal, ReplicaState
+from kvorum.consensus.outcomes import settle
 from kvorum.core.errors import KvorumError, OverloadedError, TooLargeError
 from kvorum.core.pacing.backoff import Backoff
 
@@ -81,7 +82,7 @@ class Proposer:
         for proposal in list(self._applier.sent.values()):
             proposal.complete(outcome_unknown(str(rejection)))
         self._applier.sent.clear()
-        self._fail(self._queue, rejection)
+        self._drop(self._queue, rejection)
         self._queue.clear()
 
     async def run(self) -> None:
@@ -95,7 +96,7 @@ class Proposer:
         backoff = new_backoff(self._state.settings)
         while self._queue:
             if not self._state.is_leader:
-                self._fail(self._queue, self._state.not_leader())
+                self._drop(self._queue, self._state.not_leader())
                 self._queue.clear()
             elif not self._state.synced:
                 return  # woken when the watch is back or leadership is lost
@@ -238,17 +239,10 @@ class Proposer:
                 self._state.not_leader("another replica became the leader; nothing was proposed"),
             )
 
-    def _drop(self, batch: list[PendingProposal], outcome: KvorumError) -> None:
+    def _drop(self, batch: Iterable[PendingProposal], outcome: KvorumError) -> None:
         for proposal in batch:
             self._applier.sent.pop(proposal.number, None)
-        self._fail(batch, outcome)
-
-    @staticmethod
-    def _fail(
-        batch: Sequence[PendingProposal] | deque[PendingProposal], rejection: KvorumError
-    ) -> None:
-        for proposal in list(batch):
-            proposal.complete(rejection)
+            proposal.complete(outcome)
 
 
 class ReadBarriers:
@@ -326,9 +320,4 @@ class ReadBarriers:
 
 def _complete(queued: list[asyncio.Future[int]], outcome: int | KvorumError) -> None:
     for future in queued:
-        if future.done():
-            continue
-        if isinstance(outcome, KvorumError):
-            future.set_exception(outcome)
-        else:
-            future.set_result(outcome)
+        settle(future, outcome)

@@ -12,7 +12,7 @@ import logging
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
-from kvorum.consensus.errors import UnknownCommandError, outcome_unknown
+from kvorum.consensus.errors import outcome_unknown
 from kvorum.consensus.etcd import schema
 from kvorum.consensus.etcd.schema import LatestSnapshot, ReplicaIncarnation
 from kvorum.consensus.etcd.settings import EtcdSettings
@@ -26,7 +26,8 @@ from kvorum.consensus.interface import (
     StateMachine,
     Subscriber,
 )
-from kvorum.core.errors import InternalError, KvorumError, NotLeaderError, ReplicaStoppedError
+from kvorum.consensus.outcomes import apply_entry, settle
+from kvorum.core.errors import KvorumError, NotLeaderError, ReplicaStoppedError
 
 log = logging.getLogger(__name__)
 
@@ -189,8 +190,7 @@ class ReplicaState:
     def stop(self) -> None:
         """Fail every task that waits for an index."""
         for _, _, future in self._waiters:
-            if not future.done():
-                future.set_exception(self.stop_error())
+            settle(future, self.stop_error())
         self._waiters.clear()
         self.changed()
 
@@ -204,8 +204,7 @@ class ReplicaState:
         waiters = self._waiters
         while waiters and waiters[0][0] <= index:
             future = heapq.heappop(waiters)[2]
-            if not future.done():
-                future.set_result(None)
+            settle(future, None)
 
     async def wait_applied(self, index: int) -> None:
         """Wait until `index` is applied. The caller sets the timeout.
@@ -240,12 +239,7 @@ class PendingProposal:
 
     def complete(self, outcome: Applied | KvorumError) -> None:
         """Report the outcome, unless the future is already done."""
-        if self.future.done():
-            return
-        if isinstance(outcome, KvorumError):
-            self.future.set_exception(outcome)
-        else:
-            self.future.set_result(outcome)
+        settle(self.future, outcome)
 
 
 class Applier:
@@ -269,23 +263,12 @@ class Applier:
         if index != state.applied_index + 1:
             return False
         entry = schema.unpack_entry(key, value)
-        outcome = self._apply(index, entry)
+        outcome = apply_entry(self._machine, state.settings.group, index, entry.term, entry.command)
         proposal = self.sent.pop(entry.proposal, None)
         if proposal is not None:
             proposal.complete(outcome)
         state.mark_applied(index, entry.term)
         return True
-
-    def _apply(self, index: int, entry: schema.Entry) -> Applied | KvorumError:
-        try:
-            return Applied(index, entry.term, self._machine.apply(index, entry.command))
-        except (UnknownCommandError, MemoryError):
-            raise
-        except Exception as error:
-            # The failure is deterministic, so it is the entry's result and the log continues.
-            group = self._state.settings.group
-            log.exception("state machine failed: group=%s index=%d", group, index)
-            return InternalError(f"the state machine failed on entry {index}: {error!r}")
 
     def restoration(self) -> Restoration:
         """Start restoring the state machine from a snapshot."""
