@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable
-from dataclasses import replace
+from dataclasses import asdict, replace
 from statistics import geometric_mean
 from typing import Any, Final
 
@@ -48,6 +48,6 @@ def mean_of(ratios: dict[RowKey, float], keys: Collection[RowKey]) -> float | No
 def to_json(ratios: dict[RowKey, float]) -> dict[str, Any]:
     """Return the ratios, and the mean of the eight TCP cells."""
     return {
-        "rows": [{**key.to_json(), "ratio": ratio} for key, ratio in ratios.items()],
+        "rows": [{**asdict(key), "ratio": ratio} for key, ratio in ratios.items()],
         "tcp_mean": mean_of(ratios, transfer_keys("tcp")),
     }

@@ -127,10 +127,6 @@ class RowKey:
         name = f"{self.path} {self.op} {block_label(self.size_bytes, self.count)}"
         return name if self.clients == 1 else f"{name}, {self.clients} clients"
 
-    def to_json(self) -> dict[str, Any]:
-        """Return the fields."""
-        return {**asdict(self), "op": self.op.value, "load": self.load.value}
-
 
 @dataclass(frozen=True, slots=True)
 class Sample:
@@ -161,7 +157,7 @@ class ResultRow:
 
     def to_json(self) -> dict[str, Any]:
         """Return the row as documented."""
-        return {**self.key.to_json(), **asdict(self.sample)}
+        return {**asdict(self.key), **asdict(self.sample)}
 
 
 def sample_of(answers: Sequence[dict[str, Any]], call_bytes: int, server_ns: int = 0) -> Sample:

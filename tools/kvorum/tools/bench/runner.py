@@ -87,6 +87,11 @@ class BenchPlan:
         return [cell for cell in cells if cell.clients == 1 and cell.crc and cell.call_bytes >= MIB]
 
     @property
+    def lookup_calls(self) -> int:
+        """The lookups of all clients together in one round."""
+        return LOOKUPS // _LOADED_LOOKUPS_SHARE if self.quick else LOOKUPS
+
+    @property
     def memory_bytes(self) -> int:
         """The size of each server. Leases keep the blocks of views after they are deleted."""
         return _MEMORY_BYTES * (2 if self.workers > WORKERS_MIN else 1)
@@ -136,26 +141,10 @@ def measure(
 
 
 def _steps(plan: BenchPlan) -> list[_Step]:
-    lookups = LOOKUPS // _LOADED_LOOKUPS_SHARE if plan.quick else LOOKUPS
-    steps: list[_Step] = [
-        lambda subject, number, samples, cell=cell: _transfer(  # type: ignore[misc]
-            subject, cell, number, samples, plan.load
-        )
-        for cell in plan.cells
-    ]
-    for clients in plan.lookups:
-        cell = replace(PROBE, clients=clients, quick=plan.quick)
-        steps.append(
-            lambda subject, number, samples, cell=cell: _lookup(  # type: ignore[misc]
-                subject, cell, lookups, number, samples, plan.load
-            )
-        )
+    steps: list[_Step] = [partial(_transfer, plan, cell) for cell in plan.cells]
+    steps += [partial(_lookup, plan, clients) for clients in plan.lookups]
     if plan.lookups and plan.load is Load.NONE:
-        steps.append(
-            lambda subject, number, samples: _lookup_beside_bulk(
-                subject, plan.quick, lookups // _LOADED_LOOKUPS_SHARE, number, samples
-            )
-        )
+        steps.append(partial(_lookup_beside_bulk, plan))
     return steps
 
 
@@ -172,11 +161,11 @@ def _key(subject: Subject, op: Op, cell: Cell, load: Load) -> RowKey:
     )
 
 
-def _transfer(subject: Subject, cell: Cell, number: int, samples: Samples, load: Load) -> None:
+def _transfer(plan: BenchPlan, cell: Cell, subject: Subject, number: int, samples: Samples) -> None:
     """Put every slot, get every slot, and compare some of them with what was put."""
     if not subject.supports(crc=cell.crc):
         return
-    clients = cell.clients
+    clients, load = cell.clients, plan.load
     subject.call(clients, "open", cell=cell.to_json(), turn=number)
     if subject.puts:
         answers, cpu = subject.timed(clients, "put")
@@ -203,21 +192,19 @@ def _put_full(plan: BenchPlan, cell: Cell, subject: Subject, number: int, sample
     samples.add(_key(subject, Op.PUT_FULL, cell, plan.load), sample)
 
 
-def _lookup(
-    subject: Subject, cell: Cell, times: int, number: int, samples: Samples, load: Load
-) -> None:
-    subject.call(cell.clients, "open", cell=cell.to_json(), turn=number)
-    subject.call(cell.clients, "put")
-    answers, cpu = subject.timed(cell.clients, "lookup", times=times // cell.clients)
-    samples.add(_key(subject, Op.LOOKUP, cell, load), sample_of(answers, 0, cpu))
-    subject.call(cell.clients, "release")
+def _lookup(plan: BenchPlan, clients: int, subject: Subject, number: int, samples: Samples) -> None:
+    cell = replace(PROBE, clients=clients, quick=plan.quick)
+    subject.call(clients, "open", cell=cell.to_json(), turn=number)
+    subject.call(clients, "put")
+    answers, cpu = subject.timed(clients, "lookup", times=plan.lookup_calls // clients)
+    samples.add(_key(subject, Op.LOOKUP, cell, plan.load), sample_of(answers, 0, cpu))
+    subject.call(clients, "release")
 
 
-def _lookup_beside_bulk(
-    subject: Subject, quick: bool, times: int, number: int, samples: Samples
-) -> None:
+def _lookup_beside_bulk(plan: BenchPlan, subject: Subject, number: int, samples: Samples) -> None:
     """Look up while another client reads large blocks as fast as it can."""
     prober, loading = subject.workers[:2]
+    quick, times = plan.quick, plan.lookup_calls // _LOADED_LOOKUPS_SHARE
     cell = replace(PROBE, quick=quick)
     prober.call("open", cell=replace(cell, clients=2).to_json(), turn=number)
     prober.call("put")

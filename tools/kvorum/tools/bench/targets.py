@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import asdict, dataclass, replace
-from typing import Any, Final
+from dataclasses import dataclass, replace
+from typing import Final
 
 from kvorum.tools.bench import prompts
 from kvorum.tools.bench.prompts import ComparisonRow
@@ -46,10 +46,6 @@ class TargetResult:
     holds: bool | None
     worst: str = ""
     against: str = ""
-
-    def to_json(self) -> dict[str, Any]:
-        """Return the fields."""
-        return asdict(self)
 
 
 def check_targets(

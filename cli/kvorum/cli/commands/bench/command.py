@@ -172,7 +172,7 @@ def command(  # noqa: PLR0913  # one per flag
                 "machine": run.machine,
                 "rows": [row.to_json() for row in run.rows],
                 "skipped": [asdict(each) for each in run.skipped],
-                "check": [verdict.to_json() for verdict in judged],
+                "check": [asdict(verdict) for verdict in judged],
                 "over_baseline": ratios.to_json(ratios.speedups(run.rows, ratios.BASELINE)),
             }
         )
@@ -221,7 +221,7 @@ def _compare_prompts(
         "machine": one.machine,
         "prompts": [row._asdict() for row in rows],
         "skipped": list(map(asdict, skipped)),
-        "check": [verdict.to_json() for verdict in judged],
+        "check": [asdict(verdict) for verdict in judged],
         "over_baseline": prompts.ratios_to_json(over_baseline),
     }
     tables = _filled(
