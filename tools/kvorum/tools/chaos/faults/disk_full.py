@@ -48,9 +48,6 @@ class SmallDisk:
         return self
 
     def __exit__(self, kind: object, error: object, trace: object) -> None:
-        self._end()
-
-    def _end(self) -> None:
         if self._holder is not None:
             self._holder.kill()
             self._holder.communicate()

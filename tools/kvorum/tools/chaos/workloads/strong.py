@@ -7,6 +7,7 @@ each key's history short enough to check.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import random
 import time
 from collections import Counter
@@ -21,7 +22,7 @@ import numpy as np
 from kvorum.client import AsyncNamedValues, MissReason, NamespacePolicy
 from kvorum.client.history import Kind, Outcome, Recorder
 from kvorum.core.errors import ChecksumError, InternalError, KvorumError
-from kvorum.tools.chaos.workloads.clients import ABSENT, ClientFactory
+from kvorum.tools.chaos.workloads.clients import ABSENT, ClientFactory, RetryWindow
 from kvorum.tools.files.block_format import BLOCK_TOKENS
 
 T = TypeVar("T")
@@ -198,31 +199,25 @@ class StrongClient:
 
     async def audit(self, number: int) -> None:
         """Read and delete every key of a finished round, with retries."""
-        end = time.monotonic() + AUDIT_S
+        window = RetryWindow(time.monotonic, time.monotonic() + AUDIT_S)
         for at in range(VALUES):
-            await self._retry(partial(self._values.get, f"{number}/{at}"), end)
+            await self._retry(partial(self._values.get, f"{number}/{at}"), window)
         for at in range(BLOCKS):
             tokens = prompt(number, at)
             while not await self._read(tokens):
-                if time.monotonic() > end:
+                if window.is_over:
                     self._tally.defects.append(f"block {at} of round {number} could not be read")
                     break
         for at in range(VALUES):
-            await self._retry(partial(self._values.delete, f"{number}/{at}"), end)
+            await self._retry(partial(self._values.delete, f"{number}/{at}"), window)
         for at in range(BLOCKS):
-            await self._retry(partial(self._client.delete, prompt(number, at)), end)
+            await self._retry(partial(self._client.delete, prompt(number, at)), window)
 
-    async def _retry(self, act: Callable[[], Awaitable[object]], end: float) -> None:
-        while True:
-            try:
-                await act()
-            except KvorumError as error:
-                if time.monotonic() > end:
-                    self._tally.defects.append(f"audit failed after {AUDIT_S} s: {error}")
-                    return
-                await asyncio.sleep(0.1)
-            else:
-                return
+    async def _retry(self, act: Callable[[], Awaitable[object]], window: RetryWindow) -> None:
+        try:
+            await window.call(act)
+        except KvorumError as error:
+            self._tally.defects.append(f"audit failed after {AUDIT_S} s: {error}")
 
 
 def prompt(number: int, at: int) -> list[int]:
@@ -278,7 +273,9 @@ class StrongWorkload:
         audits: list[asyncio.Task[None]] = []
         try:
             while not over.is_set():
-                await _wait_for(over, ROUND_S)
+                with contextlib.suppress(TimeoutError):
+                    async with asyncio.timeout(ROUND_S):
+                        await over.wait()
                 if not over.is_set():
                     # Operations of the previous round end within their deadline.
                     audits.append(asyncio.create_task(self._audit_later(self._number)))
@@ -297,12 +294,3 @@ class StrongWorkload:
         # One at a time, so that audits do not pile up on a slow cluster.
         async with self._auditing:
             await self.auditor.audit(number)
-
-
-async def _wait_for(over: asyncio.Event, seconds: float) -> None:
-    """Wait until `over` is set, for at most `seconds`."""
-    try:
-        async with asyncio.timeout(seconds):
-            await over.wait()
-    except TimeoutError:
-        return
