@@ -11,7 +11,7 @@ import json
 import os
 import sys
 from collections.abc import Callable, Iterator, Mapping
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import Any, Final, TypeVar
 
 import click
 
@@ -24,9 +24,6 @@ from kvorum.tools.errors import (
     UsageError,
     exit_code_for,
 )
-
-if TYPE_CHECKING:
-    pass
 
 JsonObject = Mapping[str, Any]
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import importlib.util
 from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import click
 
@@ -13,9 +13,6 @@ from kvorum.cli.output import FunctionT
 from kvorum.core.errors import install_hint
 from kvorum.tools.errors import FileError, UsageError
 from kvorum.tools.figures import is_own_figure
-
-if TYPE_CHECKING:
-    pass
 
 _ENDINGS: Final = (".png", ".svg")
 

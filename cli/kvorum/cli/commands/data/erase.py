@@ -12,8 +12,10 @@ import click
 from kvorum.cli.options import acting_options
 from kvorum.cli.output import print_result
 from kvorum.client import prompts
+from kvorum.client.ops.pins.tables import STORE_DEFAULT
 from kvorum.tools.connection import ConnectionOptions
 from kvorum.tools.errors import FileError, NotFoundError, UsageError
+from kvorum.tools.prompts.pins import open_store
 from kvorum.tools.removals import confirm_removal, stopped_text
 
 _SALT_BYTES_MAX: Final = 4_096
@@ -55,13 +57,7 @@ def command(
             limit="--user or --cache-salt-file",
         )
     salt = "" if cache_salt_file is None else _read_salt(cache_salt_file)
-    with prompts.PromptStore(
-        connection.endpoints,
-        zone=connection.zone,
-        token=connection.token,
-        tls=connection.tls(),
-        timeout_s=connection.timeout_s,
-    ) as opened:
+    with open_store(connection, STORE_DEFAULT) as opened:
         done = (
             prompts.delete_salt(opened, salt) if user is None else prompts.delete_user(opened, user)
         )
