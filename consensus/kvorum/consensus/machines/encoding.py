@@ -6,14 +6,22 @@ command in the same way.
 
 from __future__ import annotations
 
+import enum
 import struct
-from collections.abc import Iterable, Iterator
-from typing import Any, Final
+from collections.abc import Callable, Iterable, Iterator
+from typing import Any, Final, TypeVar
+
+import msgspec
+
+from kvorum.core.errors import InvalidArgumentError
 
 _U8: Final = struct.Struct("<B")
 _U16: Final = struct.Struct("<H")
 _U32: Final = struct.Struct("<I")
 _U64: Final = struct.Struct("<Q")
+_ROW_LENGTHS: Final = struct.Struct("<HI")
+_T = TypeVar("_T")
+_EnumT = TypeVar("_EnumT", bound=enum.IntEnum)
 
 
 class MalformedError(ValueError):
@@ -119,6 +127,14 @@ class Reader:
             raise MalformedError(f"invalid flag {value}")
         return value == 1
 
+    def choice(self, kind: type[_EnumT]) -> _EnumT:
+        """Read a byte that must be a value of `kind`."""
+        number = self.u8()
+        try:
+            return kind(number)
+        except ValueError as error:
+            raise MalformedError(f"unknown {kind.__name__} {number}") from error
+
     def data(self, most: int) -> bytes:
         """Read up to `most` bytes with a 4-byte length prefix."""
         count = self.u32()
@@ -146,6 +162,33 @@ class Reader:
         """Check that no bytes remain."""
         if self._at != len(self._data):
             raise MalformedError(f"{self.left} trailing bytes")
+
+
+def decode_record(decode: Callable[[bytes], _T], data: bytes) -> _T:
+    """Call the `decode` of a msgspec decoder, and raise `MalformedError` if it fails."""
+    try:
+        return decode(data)
+    except (msgspec.MsgspecError, ValueError, RecursionError, InvalidArgumentError) as error:
+        raise MalformedError(f"invalid record: {error}") from error
+
+
+def pack_row(key: bytes, record: bytes) -> bytes:
+    """Return a key and its record behind their lengths."""
+    return _ROW_LENGTHS.pack(len(key), len(record)) + key + record
+
+
+def unpack_rows(data: bytes) -> Iterator[tuple[bytes, bytes]]:
+    """Yield the keys and records of concatenated `pack_row`s, or raise `MalformedError`."""
+    at = 0
+    while at < len(data):
+        if at + _ROW_LENGTHS.size > len(data):
+            raise MalformedError("truncated row")
+        key_bytes, record_bytes = _ROW_LENGTHS.unpack_from(data, at)
+        middle = at + _ROW_LENGTHS.size + key_bytes
+        at = middle + record_bytes
+        if at > len(data):
+            raise MalformedError("truncated row")
+        yield data[middle - key_bytes : middle], data[middle:at]
 
 
 def pack_chunks(rows: Iterable[bytes], chunk_bytes: int) -> Iterator[bytes]:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass, field
-from typing import Annotated, Final, TypeAlias, TypeVar
+from typing import Annotated, Final, TypeAlias
 
 import msgspec
 
@@ -21,7 +21,7 @@ from kvorum.consensus.machines.command import (
     Result,
 )
 from kvorum.consensus.machines.control.namespaces import Namespaces
-from kvorum.consensus.machines.encoding import MalformedError, pack_chunks
+from kvorum.consensus.machines.encoding import MalformedError, decode_record, pack_chunks
 from kvorum.core import limits
 
 _CHANGE_BITS: Final = 32
@@ -30,7 +30,6 @@ _ROW_ENGINES: Final = 128
 """Engines in one line of a snapshot, which must fit in a chunk."""
 
 _Count: TypeAlias = Annotated[int, msgspec.Meta(ge=0)]
-T = TypeVar("T")
 
 
 class EngineEntry(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -102,13 +101,6 @@ def _encode(records: Iterable[_Record], chunk_bytes: int) -> Iterator[bytes]:
     return pack_chunks((msgspec.json.encode(record) + b"\n" for record in records), chunk_bytes)
 
 
-def _decode(decoder: msgspec.json.Decoder[T], data: bytes) -> list[T]:
-    try:
-        return [decoder.decode(line) for line in data.splitlines()]
-    except (msgspec.MsgspecError, ValueError, RecursionError) as error:
-        raise MalformedError(f"invalid audit record: {error}") from error
-
-
 class AuditState:
     """The audit state. Its limits apply per tenant, so none can displace another.
 
@@ -136,7 +128,8 @@ class AuditState:
 
     def record_audit(self, _header: Header, body: bytes) -> Result:
         """Apply a `RECORD_AUDIT`. The result has one byte for each update: its outcome."""
-        return Result(Outcome.OK, bytes(map(self._apply, _decode(_UPDATE, body))))
+        updates = [decode_record(_UPDATE.decode, line) for line in body.splitlines()]
+        return Result(Outcome.OK, bytes(map(self._apply, updates)))
 
     def _apply(self, update: Update) -> Outcome:
         audit = self.find(update.tenant, update.namespace)
@@ -178,7 +171,7 @@ class AuditState:
 
     def load(self, data: bytes) -> None:
         """Load a chunk that `encoded` produced, or raise `MalformedError`."""
-        for row in _decode(_ROW, data):
+        for row in [decode_record(_ROW.decode, line) for line in data.splitlines()]:
             audits = self.tenants.setdefault(row.tenant, {})
             if isinstance(row, _LedgerRow):
                 audits[row.namespace] = NamespaceAudit(row.version, row.ledger, row.deleted_blocks)

@@ -21,9 +21,14 @@ import msgspec
 
 from kvorum.consensus.machines.command import Header, Outcome, Result
 from kvorum.consensus.machines.control.models import Activity, ModelState
-from kvorum.consensus.machines.encoding import MalformedError, Reader, Writer, pack_chunks
+from kvorum.consensus.machines.encoding import (
+    MalformedError,
+    Reader,
+    Writer,
+    decode_record,
+    pack_chunks,
+)
 from kvorum.core import limits
-from kvorum.core.errors import InvalidArgumentError
 from kvorum.core.pricing import EXACT, PriceList
 
 OTHER_NAMESPACES: Final = "(other)"
@@ -164,13 +169,6 @@ def encode_import(source: int, own: int, chunk: bytes) -> bytes:
     return Writer().u64(source).u64(own).raw(chunk).finish()
 
 
-def _decode(decoder: msgspec.json.Decoder[T], data: bytes) -> T:
-    try:
-        return decoder.decode(data)
-    except (msgspec.MsgspecError, ValueError, RecursionError, InvalidArgumentError) as error:
-        raise MalformedError(f"invalid billing record: {error}") from error
-
-
 class BillingState:
     """The billing state. Its limits on usage apply per tenant, so none can displace another.
 
@@ -235,7 +233,7 @@ class BillingState:
 
     def record_usage(self, models: ModelState, _header: Header, body: bytes) -> Result:
         """Apply a `RECORD_USAGE`, and pass each new report's activity to `models`."""
-        for report in _decode(_REPORTS, body):
+        for report in decode_record(_REPORTS.decode, body):
             if not self.is_recorded(report.tenant, report.reporter, report.sequence):
                 self._record(report, models)
         return Result(Outcome.OK)
@@ -282,7 +280,7 @@ class BillingState:
 
     def set_billing(self, _header: Header, body: bytes) -> Result:
         """Apply a `SET_BILLING`. The result's byte says whether the entry existed."""
-        setting = _decode(_SETTING, body)
+        setting = decode_record(_SETTING.decode, body)
         if isinstance(setting, NewTenant):
             self._start_tenant(setting.tenant)
             return Result(Outcome.OK, bytes([False]))
@@ -328,7 +326,9 @@ class BillingState:
         """Apply an `IMPORT_BILLING`. With `CAPACITY`, all that had room was added."""
         reader = Reader(body)
         source, own = reader.u64(), reader.u64()
-        records = [_decode(_SNAPSHOT, line) for line in reader.raw(reader.left).splitlines()]
+        records = [
+            decode_record(_SNAPSHOT.decode, line) for line in reader.raw(reader.left).splitlines()
+        ]
         for record in records:
             _check_sums(record)
         outcome = Outcome.OK
@@ -398,7 +398,7 @@ class BillingState:
     def load(self, data: bytes) -> None:
         """Load a chunk that `encoded` produced, or raise `MalformedError`."""
         for line in data.splitlines():
-            record = _decode(_SNAPSHOT, line)
+            record = decode_record(_SNAPSHOT.decode, line)
             if isinstance(record, _Row):
                 tenants = self.days.setdefault(record.day, {})
                 _raise_totals(tenants, record.tenant, record.namespace, record.totals)

@@ -11,12 +11,18 @@ import heapq
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterator, Sequence
 from operator import attrgetter
-from typing import Annotated, Final, NamedTuple, TypeAlias, TypeVar
+from typing import Annotated, Final, NamedTuple, TypeAlias
 
 import msgspec
 
 from kvorum.consensus.machines.command import Header, Outcome, Result
-from kvorum.consensus.machines.encoding import MalformedError, Reader, Writer, pack_chunks
+from kvorum.consensus.machines.encoding import (
+    MalformedError,
+    Reader,
+    Writer,
+    decode_record,
+    pack_chunks,
+)
 from kvorum.core import limits
 from kvorum.placement.hosts.changes import Action, HostChange, Name, Page, Poll, Position
 
@@ -35,7 +41,6 @@ _SLOT_END: Final = limits.SLOTS + 2
 _NUMBER: Final = attrgetter("number")
 
 _Count: TypeAlias = Annotated[int, msgspec.Meta(ge=0)]
-T = TypeVar("T")
 
 
 class RosterEntry(NamedTuple):
@@ -93,13 +98,6 @@ def is_valid(change: HostChange) -> bool:
     are_keys_valid = not rest and count <= limits.BATCH_ITEMS_MAX
     is_name_valid = all(len(part.encode()) <= limits.NAME_CHARS_MAX for part in change.name)
     return is_name_valid and are_keys_valid and change.slot in slots and change.clock >= 0
-
-
-def _decode(decoder: msgspec.msgpack.Decoder[T], data: bytes) -> T:
-    try:
-        return decoder.decode(data)
-    except (msgspec.MsgspecError, ValueError, RecursionError) as error:
-        raise MalformedError(f"invalid host record: {error}") from error
 
 
 class _Log:
@@ -241,7 +239,7 @@ class HostLogs:
 
     def record_hosts(self, _header: Header, body: bytes) -> Result:
         """Apply a `RECORD_HOSTS`. The result is the number of the last change."""
-        run, operations = _decode(_COMMAND, body)
+        run, operations = decode_record(_COMMAND.decode, body)
         if not all(is_valid(one.change) for one in operations if isinstance(one, Append)):
             raise MalformedError("a change is out of range")
         if run not in self._epochs:
@@ -313,7 +311,7 @@ class HostLogs:
         """Load a chunk that `encoded` produced, or raise `MalformedError`."""
         reader = Reader(data)
         while reader.left:
-            row = _decode(_ROW, reader.data(len(data)))
+            row = decode_record(_ROW.decode, reader.data(len(data)))
             if isinstance(row, _History):
                 for epoch, number in row.ends:
                     self._epochs[epoch] = number

@@ -43,8 +43,8 @@ from kvorum.consensus.machines.control.namespaces import (
 from kvorum.consensus.machines.control.nodes import (
     Leases,
     NodeRegistry,
+    NodeState,
     ValueEntry,
-    node_state,
 )
 from kvorum.consensus.machines.control.tables import Table, checked_text
 from kvorum.consensus.machines.encoding import MalformedError, Reader, Writer
@@ -447,7 +447,7 @@ class ControlMachine(Machine):
     def _mark_node(self, _header: Header, body: bytes) -> Result:
         reader = Reader(body)
         name, incarnation = reader.text(_NAME_MAX), reader.u64()
-        state = node_state(reader.u8())
+        state = reader.choice(NodeState)
         reader.end()
         outcome, changed = self.registry.mark(name, incarnation, state, self.clock_ms)
         if changed:

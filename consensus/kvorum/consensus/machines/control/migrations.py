@@ -57,7 +57,7 @@ class MoveEntry(NamedTuple):
     def decode(cls, data: bytes) -> MoveEntry:
         """Decode an entry."""
         reader = Reader(data)
-        number, step, changed_ms = reader.u64(), _step(reader.u8()), reader.u64()
+        number, step, changed_ms = reader.u64(), reader.choice(MoveStep), reader.u64()
         found = cls(number, _read_batch(reader), step, changed_ms)
         reader.end()
         return found
@@ -204,7 +204,7 @@ class StepMove(NamedTuple):
         """Decode the body."""
         reader = Reader(body)
         guard, number = read_guard(reader), reader.u64()
-        found = cls(number, _step(reader.u8()), _step(reader.u8()), guard)
+        found = cls(number, reader.choice(MoveStep), reader.choice(MoveStep), guard)
         reader.end()
         return found
 
@@ -241,13 +241,6 @@ def _read_batch(reader: Reader) -> Batch:
     if slots[-1] >= limits.SLOTS or any(slot >= after for slot, after in pairwise(slots)):
         raise MalformedError("a batch's slots are unsorted or out of range")
     return Batch(source, target, slots)
-
-
-def _step(number: int) -> MoveStep:
-    try:
-        return MoveStep(number)
-    except ValueError as error:
-        raise MalformedError(f"unknown step {number}") from error
 
 
 def _zones(known: ClusterMap, shard: int) -> set[str]:

@@ -13,7 +13,7 @@ from typing import Annotated, Final, TypeAlias
 import msgspec
 
 from kvorum.consensus.machines.control.namespaces import Namespaces
-from kvorum.consensus.machines.encoding import MalformedError, pack_chunks
+from kvorum.consensus.machines.encoding import decode_record, pack_chunks
 from kvorum.core import limits
 from kvorum.core.status.account import ENTRIES, RECENT_S
 
@@ -120,10 +120,7 @@ class ModelState:
 
     def load(self, data: bytes) -> None:
         """Load a chunk that `encoded` produced, or raise `MalformedError`."""
-        try:
-            entries = [_ENTRY.decode(line) for line in data.splitlines()]
-        except (msgspec.MsgspecError, ValueError, RecursionError) as error:
-            raise MalformedError(f"invalid model record: {error}") from error
+        entries = [decode_record(_ENTRY.decode, line) for line in data.splitlines()]
         self.entries.update({(entry.tenant, entry.namespace): entry for entry in entries})
 
 

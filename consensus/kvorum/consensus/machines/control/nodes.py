@@ -71,7 +71,7 @@ class NodeEntry(NamedTuple):
         """Decode an entry."""
         reader = Reader(data)
         member, incarnation = read_member(reader), reader.u64()
-        state, changed_ms = node_state(reader.u8()), reader.u64()
+        state, changed_ms = reader.choice(NodeState), reader.u64()
         reader.end()
         return cls(member, incarnation, state, changed_ms)
 
@@ -148,14 +148,6 @@ def read_member(reader: Reader) -> Member:
         return Member(name, zone, shard, address)
     except InvalidArgumentError as error:
         raise MalformedError(str(error)) from error
-
-
-def node_state(number: int) -> NodeState:
-    """Convert a number to a `NodeState`."""
-    try:
-        return NodeState(number)
-    except ValueError as error:
-        raise MalformedError(f"unknown node state {number}") from error
 
 
 class NodeRegistry:

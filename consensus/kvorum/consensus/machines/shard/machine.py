@@ -23,7 +23,13 @@ from kvorum.consensus.machines.command import (
     Result,
     advance_clock,
 )
-from kvorum.consensus.machines.encoding import MalformedError, Reader, Writer, pack_chunks
+from kvorum.consensus.machines.encoding import (
+    MalformedError,
+    Reader,
+    Writer,
+    pack_chunks,
+    unpack_rows,
+)
 from kvorum.consensus.machines.shard import manifests, named_values
 from kvorum.consensus.machines.shard.commands import (
     CommitItem,
@@ -55,7 +61,6 @@ from kvorum.consensus.machines.shard.slot_export import (
     decode_named_row,
     encode_slot_set,
     part_of,
-    unpack_page,
 )
 from kvorum.consensus.machines.shard.slot_ownership import (
     NUMBER_MAX,
@@ -126,7 +131,7 @@ def _import_entries(machine: ShardMachine, body: bytes) -> Result:
     """Apply an `IMPORT`."""
     reader = Reader(body)
     fence, slots = read_fenced(reader)
-    kind, rows = reader.u8(), unpack_page(reader.rest())
+    kind, rows = reader.u8(), list(unpack_rows(reader.rest()))
     if kind not in (BLOCK, NAMED):
         raise MalformedError(f"unknown entry kind {kind}")
     blocks = [decode_manifest_row(*row) for row in rows] if kind == BLOCK else []

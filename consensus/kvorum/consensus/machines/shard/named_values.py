@@ -12,7 +12,7 @@ from bisect import bisect_left, bisect_right, insort
 from collections.abc import Callable, Container, Iterator
 from typing import Final, NamedTuple
 
-from kvorum.consensus.machines.encoding import MalformedError, pack_chunks
+from kvorum.consensus.machines.encoding import MalformedError, pack_chunks, pack_row, unpack_rows
 from kvorum.consensus.machines.partitioned_map import MapView, PartitionedMap
 from kvorum.consensus.machines.shard.manifests import manifest_key
 from kvorum.core.checksum import crc32c
@@ -27,7 +27,6 @@ NAMED_SIZE_MAX: Final = 64 << 20
 _RECORD: Final = struct.Struct("<QQQIHB")
 _SLOT: Final = slice(28, 30)  # within a record
 _NEW: Final = tuple.__new__  # skips the NamedTuple constructor
-_LENGTHS: Final = struct.Struct("<HI")
 _REFERENCE: Final = struct.Struct("<16s32sQH")
 
 
@@ -234,20 +233,13 @@ class NamedValues:
 
     def load(self, data: bytes) -> None:
         """Load a chunk that `encoded` produced, or raise `MalformedError`."""
-        at = 0
-        while at < len(data):
-            if at + _LENGTHS.size > len(data):
-                raise MalformedError("truncated named value")
-            key_bytes, record_bytes = _LENGTHS.unpack_from(data, at)
-            middle = at + _LENGTHS.size + key_bytes
-            key, record = data[at + _LENGTHS.size : middle], data[middle : middle + record_bytes]
-            if len(record) != record_bytes or record_bytes < _RECORD.size or len(key) <= 4:
+        for key, record in unpack_rows(data):
+            if len(record) < _RECORD.size or len(key) <= 4:
                 raise MalformedError("truncated named value")
             self._records.put(key, record)
             self._order.append(key)
             self._count(key, record, 1)
             self._bytes += len(key) + len(record)
-            at = middle + record_bytes
         self._order.sort()  # fast, because it is nearly sorted
 
     def discarded(self) -> list[object]:
@@ -264,5 +256,5 @@ class NamedValues:
 def encoded(view: MapView[bytes], chunk_bytes: int) -> Iterator[bytes]:
     """Yield the named values as snapshot chunks, without splitting an entry."""
     for part in view.parts():
-        rows = (_LENGTHS.pack(len(key), len(record)) + key + record for key, record in part)
+        rows = (pack_row(key, record) for key, record in part)
         yield from pack_chunks(rows, chunk_bytes)

@@ -7,12 +7,11 @@ value was deleted.
 
 from __future__ import annotations
 
-import struct
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Final, NamedTuple, Protocol
 
 from kvorum.consensus.machines.change_feed import ChangeFeed
-from kvorum.consensus.machines.encoding import MalformedError, Writer
+from kvorum.consensus.machines.encoding import MalformedError, Writer, pack_row
 from kvorum.consensus.machines.shard import manifests, named_values
 from kvorum.consensus.machines.shard.manifests import (
     KEY_BYTES,
@@ -43,7 +42,6 @@ PAGE_BYTES: Final = 64 << 10
 """Page size, rounded up to a whole row, so that an import applies in a few milliseconds."""
 SECTIONS: Final = manifests.PARTS + named_values.NAMED_PARTS
 """Number of partitions in both tables together."""
-_LENGTHS: Final = struct.Struct("<HI")
 
 Row = tuple[bytes, bytes]
 Rows = tuple[int, Iterable[Row]]
@@ -135,27 +133,12 @@ def pack_pages(kind: int, rows: Iterable[Row]) -> Iterator[bytes]:
     """Pack rows of one kind into pages."""
     out = bytearray()
     for key, record in rows:
-        out += _LENGTHS.pack(len(key), len(record)) + key + record
+        out += pack_row(key, record)
         if len(out) >= PAGE_BYTES:
             yield bytes((kind,)) + out
             out.clear()
     if out:
         yield bytes((kind,)) + out
-
-
-def unpack_page(data: bytes) -> list[Row]:
-    """Unpack the rows that follow a page's kind byte, or raise `MalformedError`."""
-    found, at = [], 0
-    while at < len(data):
-        if at + _LENGTHS.size > len(data):
-            raise MalformedError("truncated row")
-        key_bytes, record_bytes = _LENGTHS.unpack_from(data, at)
-        middle = at + _LENGTHS.size + key_bytes
-        at = middle + record_bytes
-        if at > len(data):
-            raise MalformedError("truncated row")
-        found.append((data[middle - key_bytes : middle], data[middle:at]))
-    return found
 
 
 def decode_manifest_row(key: bytes, record: bytes) -> tuple[bytes, Manifest]:

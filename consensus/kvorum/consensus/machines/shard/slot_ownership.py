@@ -121,7 +121,7 @@ class TransitionSlots(NamedTuple):
         """Decode the body, or raise `MalformedError`."""
         reader = Reader(body)
         fence, slots = read_fenced(reader)
-        transition, epoch, origin = _transition(reader.u8()), reader.u64(), reader.u32()
+        transition, epoch, origin = reader.choice(Transition), reader.u64(), reader.u32()
         (shift_ms,) = _SIGNED.unpack(reader.raw(_SIGNED.size))
         revision, clock_ms = reader.u64(), reader.u64()
         reader.end()
@@ -209,13 +209,6 @@ def read_fenced(reader: Reader) -> tuple[Fence, tuple[int, ...]]:
     if slots[-1] >= limits.SLOTS or any(slot >= after for slot, after in pairwise(slots)):
         raise MalformedError("the slots are unsorted or out of range")
     return fence, slots
-
-
-def _transition(number: int) -> Transition:
-    try:
-        return Transition(number)
-    except ValueError as error:
-        raise MalformedError(f"unknown transition {number}") from error
 
 
 class OwnershipEpochs:
