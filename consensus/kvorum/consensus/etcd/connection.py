@@ -10,7 +10,7 @@ import asyncio
 import logging
 import random
 from collections.abc import Awaitable, Callable, Iterable, Sequence
-from typing import Final, Protocol, TypeVar
+from typing import Any, Final, Protocol, TypeVar
 
 import grpc
 import grpc.aio
@@ -127,11 +127,7 @@ class EtcdConnection:
     ) -> rpc.TxnResponse:
         """Run a transaction. A read-only one is linearizable."""
         request = rpc.TxnRequest(compare=compare, success=success, failure=failure)
-        return await self._call(
-            lambda channel, timeout_s, metadata: rpc.KVStub(channel).Txn(
-                request, timeout=timeout_s, metadata=metadata
-            )
-        )
+        return await self._call(lambda **kw: rpc.KVStub(self._channel).Txn(request, **kw))
 
     async def read(self, *operations: rpc.RequestOp) -> tuple[list[Sequence[rpc.KeyValue]], int]:
         """Read keys and ranges atomically; return the results and the revision."""
@@ -142,19 +138,15 @@ class EtcdConnection:
         """Grant a lease and return its ID."""
         request = rpc.LeaseGrantRequest(TTL=lease_s)
         response = await self._call(
-            lambda channel, timeout_s, metadata: rpc.LeaseStub(channel).LeaseGrant(
-                request, timeout=timeout_s, metadata=metadata
-            )
+            lambda **kw: rpc.LeaseStub(self._channel).LeaseGrant(request, **kw)
         )
         return response.ID
 
     async def keep_alive(self, lease: int) -> bool:
         """Renew a lease; return False if it has expired."""
 
-        async def once(
-            channel: grpc.aio.Channel, timeout_s: float, metadata: Sequence[tuple[str, str]]
-        ) -> rpc.LeaseKeepAliveResponse:
-            call = rpc.LeaseStub(channel).LeaseKeepAlive(timeout=timeout_s, metadata=metadata)
+        async def once(**kw: Any) -> rpc.LeaseKeepAliveResponse:  # noqa: ANN401  # see `_call`
+            call = rpc.LeaseStub(self._channel).LeaseKeepAlive(**kw)
             try:
                 await call.write(rpc.LeaseKeepAliveRequest(ID=lease))
                 response = await call.read()
@@ -169,11 +161,7 @@ class EtcdConnection:
     async def revoke(self, lease: int) -> None:
         """Revoke a lease, which deletes the keys attached to it."""
         request = rpc.LeaseRevokeRequest(ID=lease)
-        await self._call(
-            lambda channel, timeout_s, metadata: rpc.LeaseStub(channel).LeaseRevoke(
-                request, timeout=timeout_s, metadata=metadata
-            )
-        )
+        await self._call(lambda **kw: rpc.LeaseStub(self._channel).LeaseRevoke(request, **kw))
 
     async def watch(self, begin: bytes, end: bytes, revision: int) -> Watch:
         """Watch a range from `revision` on. The caller must cancel the watch."""
@@ -190,21 +178,18 @@ class EtcdConnection:
                 raise
             return Watch(call, self._check_cluster)
 
-        return await self._guarded(create, self._position)
+        return await self._guarded(create)
 
     def _metadata(self) -> tuple[tuple[str, str], ...]:
         return () if self._token is None else (("token", self._token),)
 
-    async def _call(
-        self,
-        call: Callable[[grpc.aio.Channel, float, Sequence[tuple[str, str]]], Awaitable[ResponseT]],
-    ) -> ResponseT:
+    async def _call(self, call: Callable[..., Awaitable[ResponseT]]) -> ResponseT:
+        """Run a call that takes gRPC's `timeout` and `metadata`."""
         for may_retry in (True, False):
             token = await self._authenticated()
             try:
                 response = await self._guarded(
-                    lambda: call(self._channel, self._settings.call_s, self._metadata()),
-                    self._position,
+                    lambda: call(timeout=self._settings.call_s, metadata=self._metadata())
                 )
             except CallFailedError as error:
                 if token is None or not _needs_new_token(error):
@@ -225,14 +210,14 @@ class EtcdConnection:
             response = await self._guarded(
                 lambda: rpc.AuthStub(self._channel).Authenticate(
                     request, timeout=settings.call_s, metadata=()
-                ),
-                self._position,
+                )
             )
             self._token = response.token
         return self._token
 
-    async def _guarded(self, call: Callable[[], Awaitable[_T]], position: int) -> _T:
+    async def _guarded(self, call: Callable[[], Awaitable[_T]]) -> _T:
         """Run a call with a timeout, convert its errors, and fail over if it is unavailable."""
+        position = self._position
         try:
             async with asyncio.timeout(self._settings.call_s + 1.0):
                 return await translate_error(call)
