@@ -225,17 +225,9 @@ class SnapshotStore:
 
     def _failed(self, build: _Build, error: DiskError | None) -> bool:
         """Return whether a write failed. A full disk aborts the build; other errors halt."""
-        if error is None:
-            return False
-        if isinstance(error, DiskFullError):
-            log.warning(
-                "no disk space for a snapshot: group=%s: %s", self._raft.settings.group, error
-            )
-            if self._build is build:
-                self.abort_build()
-        else:
-            self._raft.host.halt(str(error))
-        return True
+        if error is not None and _survives(self._raft, error) and self._build is build:
+            self.abort_build()
+        return error is not None
 
     def abort_build(self) -> None:
         """Abort the snapshot being built, and retry later."""
@@ -508,16 +500,9 @@ class SnapshotReceiver:
         raft.host.wake()
 
     def _install_failed(self, incoming: _Incoming, error: DiskError | None) -> bool:
-        if error is None:
-            return False
-        if isinstance(error, DiskFullError):
-            log.warning(
-                "no disk space for a snapshot: group=%s: %s", self._raft.settings.group, error
-            )
+        if error is not None and _survives(self._raft, error):
             self._retry_later(incoming)
-        else:
-            self._raft.host.halt(str(error))
-        return True
+        return error is not None
 
     def _retry_later(self, incoming: _Incoming) -> None:
         """Discard the received data and request the snapshot again after a delay."""
@@ -604,3 +589,12 @@ def align_log(entries: list[Entry], snapshot: Snapshot) -> tuple[list[Entry], bo
     if last < snapshot.index or entries[snapshot.index - first][2] != snapshot.term:
         return fresh, True
     return entries, False
+
+
+def _survives(raft: RaftState, error: DiskError) -> bool:
+    """Log a full disk and return True, or halt the replica for any other error."""
+    if isinstance(error, DiskFullError):
+        log.warning("no disk space for a snapshot: group=%s: %s", raft.settings.group, error)
+        return True
+    raft.host.halt(str(error))
+    return False

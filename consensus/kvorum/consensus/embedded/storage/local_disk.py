@@ -30,7 +30,7 @@ from kvorum.consensus.embedded.ports import (
 )
 from kvorum.consensus.errors import DiskFailedError, DiskFullError
 from kvorum.system import ballast
-from kvorum.system.files import reserve
+from kvorum.system.files import reserve, sync_path
 
 _MODE: Final = 0o600
 DESCRIPTOR_WAIT_S_MAX: Final = 300.0
@@ -63,7 +63,7 @@ class LocalDisk:
         with _translated(path):
             if not path.is_dir():
                 path.mkdir(mode=0o700)
-                _sync_folder(path.parent)  # or a power loss could lose the whole directory
+                sync_path(path.parent)  # or a power loss could lose the whole directory
             self._folder = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
         try:
             fcntl.flock(self._folder, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -241,14 +241,6 @@ def _allocate_ahead(file: int, size_bytes: int) -> None:
     if end > status.st_blocks * _STAT_BLOCK_BYTES:
         with suppress(OSError):  # the append then uses the ballast
             reserve(file, end + _AHEAD_BYTES)
-
-
-def _sync_folder(path: Path) -> None:
-    folder = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
-    try:
-        os.fsync(folder)
-    finally:
-        os.close(folder)
 
 
 @contextmanager
