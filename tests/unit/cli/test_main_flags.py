@@ -7,9 +7,10 @@ from dataclasses import fields
 
 import click
 
-from kvorum.cli.commands.node import descriptions, flag_of
+from kvorum.cli.commands.node import descriptions
 from kvorum.cli.main import COMMANDS
 from kvorum.node.config import NodeConfig, environment_of
+from kvorum.tools.text import flag_of
 
 SETTINGS = {field.name for field in fields(NodeConfig)}
 

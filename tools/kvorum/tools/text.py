@@ -139,3 +139,8 @@ def format_uptime(seconds: float) -> str:
         return f"{whole // 60} min"
     hours = whole // 3_600
     return f"{hours} h" if hours < 48 else f"{hours // 24} d"
+
+
+def flag_of(name: str) -> str:
+    """Return the flag of a setting or parameter."""
+    return "--" + name.replace("_", "-")

@@ -44,7 +44,7 @@ from kvorum.tools.install.inventory import (
     parse_gpu_hosts,
     parse_member,
 )
-from kvorum.tools.text import format_count
+from kvorum.tools.text import flag_of, format_count
 
 _ADMIN: Final = "admin"
 _NODES_SHOWN_MAX: Final = 9
@@ -414,7 +414,7 @@ def _instructions(result: Mapping[str, Any]) -> str:
     ]
     for member in members[:_NODES_SHOWN_MAX]:
         words = ["kvorum", "node", "--cluster", result["cluster_file"], "--name", member["name"]]
-        words += [word for key in tls for word in ("--" + key.replace("_", "-"), member[key])]
+        words += [word for key in tls for word in (flag_of(key), member[key])]
         lines.append(f"  {shlex.join(words)}")
     if len(members) > _NODES_SHOWN_MAX:
         lines.append(f"  # and {len(members) - _NODES_SHOWN_MAX} more; --json lists them all")

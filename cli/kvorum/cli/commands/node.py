@@ -24,7 +24,7 @@ from kvorum.node.runtime.logs import use_json_logs
 from kvorum.tools.errors import CommandError
 from kvorum.tools.inputs import read_file
 from kvorum.tools.local.watchdog import exit_time_s, start_watchdog
-from kvorum.tools.text import format_size
+from kvorum.tools.text import flag_of, format_size
 
 _METAVARS: Final = {"int": "NUMBER", "str": "TEXT", "bool": "BOOLEAN", "size_per_s": "RATE"}
 
@@ -51,11 +51,6 @@ def config_options(function: FunctionT, role: str) -> FunctionT:
 def _metavar(setting: Field[Any]) -> str:
     kind = declaration(setting).kind.name
     return _METAVARS.get(kind, kind.upper())
-
-
-def flag_of(name: str) -> str:
-    """Return the flag of the setting `name`."""
-    return "--" + name.replace("_", "-")
 
 
 def descriptions(cls: type) -> Mapping[str, str]:

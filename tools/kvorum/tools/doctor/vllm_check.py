@@ -32,8 +32,8 @@ from kvorum.tools.doctor.vllm_engine import CallHosts, Engine
 from kvorum.tools.doctor.vllm_setup import Setup
 from kvorum.tools.engine.process import EngineError
 from kvorum.tools.engine.server import Completion
-from kvorum.tools.plan.flags import flag_of, spelled
-from kvorum.tools.text import format_size
+from kvorum.tools.plan.flags import spelled
+from kvorum.tools.text import flag_of, format_size
 from kvorum.v1.model_status import BUFFER_HINT
 
 NAMESPACE_PREFIX: Final = "doctor-"

@@ -19,6 +19,7 @@ from kvorum.tools.doctor.machine import Finding
 from kvorum.tools.engine.server import CONNECTOR, Description, describe
 from kvorum.tools.errors import UsageError
 from kvorum.tools.inputs import read_file
+from kvorum.tools.text import flag_of
 
 _CLUSTER_OPTIONS: Final[Sequence[str]] = (
     "endpoints",
@@ -214,16 +215,17 @@ def _check_placement(setup: Setup) -> None:
         if given.get(name) == "ray" and needs_other_hosts:
             raise UsageError(
                 "the check cannot reach workers that Ray starts on other hosts",
-                field=_flag(name),
-                hint=f"leave out {_flag(name)}, and {_HOSTS_HINT}",
+                field=flag_of(name),
+                hint=f"leave out {flag_of(name)}, and {_HOSTS_HINT}",
             )
     refused: list[str] = [name for name in _REMOTE_ENGINES if name in given]
     if setup.hosts > 1 and setup.count("data") > 1:
         refused.append("data_parallel_size")
     if refused:
+        flag = flag_of(refused[0])
         raise UsageError(
-            f"{_flag(refused[0])} is set, but the check supports data parallelism only on one host",
-            field=_flag(refused[0]),
+            f"{flag} is set, but the check supports data parallelism only on one host",
+            field=flag,
             hint="leave out the --data-parallel flags, and set --nnodes to the hosts of one "
             "engine; if the model then does not fit, raise --tensor-parallel-size",
         )
@@ -238,10 +240,6 @@ def _check_placement(setup: Setup) -> None:
         raise UsageError(
             f"node rank {setup.node_rank} {verb} --headless", field="--headless", hint=_HOSTS_HINT
         )
-
-
-def _flag(name: str) -> str:
-    return "--" + name.replace("_", "-")
 
 
 def _connectors(config: Mapping[str, Any]) -> Iterator[tuple[str, Mapping[str, Any]]]:

@@ -10,7 +10,6 @@ from kvorum.core import limits
 from kvorum.core.config.zone_prices import ZonePrices
 from kvorum.tools.errors import UsageError
 from kvorum.tools.plan.estimate import Disks, Pods, Site
-from kvorum.tools.plan.flags import flag_of
 from kvorum.tools.plan.gpus import GPUS
 from kvorum.tools.plan.model.checkpoint import Checkpoint
 from kvorum.tools.plan.model.config import Config
@@ -20,6 +19,7 @@ from kvorum.tools.plan.on_hosts import fewest_cpus
 from kvorum.tools.plan.rates import Compression, Route, RouteCosts, costs_of, host_rates
 from kvorum.tools.plan.reuse import Traffic, traffic_of_log, traffic_of_rates
 from kvorum.tools.plan.workload import ZONES, Workload, in_whole_blocks
+from kvorum.tools.text import flag_of
 
 _WEIGHTS_SHARE_MAX: Final = 0.7
 _VLLM_MEMORY_SHARE: Final = 0.9

@@ -23,6 +23,7 @@ from kvorum.core.parsing.values import (
     parsing_parts,
 )
 from kvorum.tools.errors import UsageError
+from kvorum.tools.text import flag_of
 
 POD_BYTES_MIN: Final = 640 << 20
 """The lowest memory limit that the chart accepts."""
@@ -266,11 +267,6 @@ _NODES: Final = {
 }
 FLAGS: Final = _MODEL | _ENGINES | _TRAFFIC | _HOSTS | _NODES
 _ZERO_OR_LARGE: Final = ("host_memory", "host_disk", "node_disk")
-
-
-def flag_of(name: str) -> str:
-    """Return the flag of an assumption."""
-    return "--" + name.replace("_", "-")
 
 
 def spelled(name: str, value: object) -> str:

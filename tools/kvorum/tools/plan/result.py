@@ -18,10 +18,10 @@ from kvorum.tools.plan.estimate import (
     best,
     options,
 )
-from kvorum.tools.plan.flags import flag_of, format_rate, spelled
+from kvorum.tools.plan.flags import format_rate, spelled
 from kvorum.tools.plan.helm import helm_values
 from kvorum.tools.plan.workload import Workload
-from kvorum.tools.text import format_count
+from kvorum.tools.text import flag_of, format_count
 
 OWN_NODES: Final = "own_nodes"
 

@@ -27,7 +27,7 @@ from kvorum.core.pricing import EXACT, PriceList, format_amount
 from kvorum.placement.cluster_file import DEFAULT_TENANT
 from kvorum.tools.connection import ConnectionOptions, resolve_namespace, run_admin
 from kvorum.tools.errors import NotFoundError, UsageError
-from kvorum.tools.text import Table
+from kvorum.tools.text import Table, flag_of
 from kvorum.v1.prices import price_fields
 
 _COLUMNS: Final = tuple(one.name for one in fields(DailyUsage))
@@ -138,8 +138,7 @@ def _price_scope(function: FunctionT) -> FunctionT:
 
 
 def _schedule_option(name: str, text: str) -> Callable[[FunctionT], FunctionT]:
-    flag = "--" + name.replace("_", "-")
-    return click.option(flag, default=_DEFAULTS[name], show_default=True, help=text)
+    return click.option(flag_of(name), default=_DEFAULTS[name], show_default=True, help=text)
 
 
 def _price_row(tenant: str, namespace: str, found: PriceList) -> dict[str, Any]:

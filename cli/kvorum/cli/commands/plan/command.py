@@ -15,9 +15,10 @@ from kvorum.cli.parameters import is_given
 from kvorum.cli.plots import plot_option
 from kvorum.tools.errors import UsageError
 from kvorum.tools.plan.assumptions import derive
-from kvorum.tools.plan.flags import FROM_LOG, check_limits, flag_of
+from kvorum.tools.plan.flags import FROM_LOG, check_limits
 from kvorum.tools.plan.model.checkpoint import read_checkpoint
 from kvorum.tools.plan.result import summarize
+from kvorum.tools.text import flag_of
 
 
 @click.command("plan")

@@ -10,8 +10,9 @@ from kvorum.cli.output import FunctionT
 from kvorum.cli.parameters import Parsed
 from kvorum.core.errors import shown
 from kvorum.tools.errors import UsageError
-from kvorum.tools.plan.flags import FLAGS, flag_of
+from kvorum.tools.plan.flags import FLAGS
 from kvorum.tools.plan.gpus import GPUS, find_gpu
+from kvorum.tools.text import flag_of
 
 
 class GpuName(click.Choice):  # type: ignore[type-arg]  # not generic in every supported click

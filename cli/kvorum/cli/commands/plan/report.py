@@ -9,11 +9,11 @@ from typing import Any, Final, TypeAlias
 
 from kvorum.node.control.memory_budget import chart_cold_max
 from kvorum.tools.plan.estimate import GPU_HOSTS, OFFLOAD
-from kvorum.tools.plan.flags import FROM_LOG, flag_of, format_percent, format_rate, spelled
+from kvorum.tools.plan.flags import FROM_LOG, format_percent, format_rate, spelled
 from kvorum.tools.plan.helm import quantity
 from kvorum.tools.plan.rates import Route
 from kvorum.tools.plan.workload import ZONES
-from kvorum.tools.text import Table, format_count, format_size
+from kvorum.tools.text import Table, flag_of, format_count, format_size
 
 _TITLES: Final = {
     OFFLOAD: "offload",
