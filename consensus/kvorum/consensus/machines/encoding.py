@@ -135,6 +135,13 @@ class Reader:
         except ValueError as error:
             raise MalformedError(f"unknown {kind.__name__} {number}") from error
 
+    def count(self, most: int, least: int = 0) -> int:
+        """Read a 4-byte number of items, which must be `least` to `most`."""
+        count = self.u32()
+        if not least <= count <= most:
+            raise MalformedError(f"invalid count: expected {least} to {most}, got {count}")
+        return count
+
     def data(self, most: int) -> bytes:
         """Read up to `most` bytes with a 4-byte length prefix."""
         count = self.u32()

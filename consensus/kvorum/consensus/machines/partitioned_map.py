@@ -8,6 +8,7 @@ are read in key order, so equal contents always encode to equal bytes.
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator
+from operator import itemgetter
 from typing import Generic, Protocol, TypeVar
 
 from kvorum.core.errors import InternalError
@@ -68,7 +69,7 @@ class PartitionedMap(Generic[V]):
 
     def part(self, number: int) -> list[tuple[bytes, V]]:
         """Return a partition's current items in key order."""
-        return sorted(self._parts[number].items(), key=_key)
+        return sorted(self._parts[number].items(), key=itemgetter(0))
 
     def unordered(self, number: int) -> Collection[tuple[bytes, V]]:
         """Return an unordered view of a partition, which must not change while it is read."""
@@ -95,7 +96,7 @@ class PartitionedMap(Generic[V]):
             raise InternalError("this snapshot was invalidated by a later one")
         copied = self._copied.pop(number, None)
         if copied is not None:
-            return sorted(copied.items(), key=_key)
+            return sorted(copied.items(), key=itemgetter(0))
         if not self._unread[number]:
             raise InternalError(f"partition {number} of this snapshot was already read")
         self._unread[number] = 0
@@ -156,7 +157,3 @@ class FrozenView(Generic[V]):
     def close(self) -> None:
         """See `MapView.close`."""
         self._source.thaw(self)
-
-
-def _key(item: tuple[bytes, V]) -> bytes:
-    return item[0]

@@ -52,10 +52,8 @@ class Bootstrap(NamedTuple):
         """Decode the body of a `BOOTSTRAP`."""
         reader = Reader(body)
         cluster, epoch = checked_text(reader, limits.NAME_CHARS_MAX), reader.u64()
-        slots, count = read_slots(reader), reader.u32()
-        if count > limits.MEMBERS_MAX:
-            raise MalformedError(f"too many members: {count}")
-        members = tuple(read_member(reader) for _ in range(count))
+        slots = read_slots(reader)
+        members = tuple(read_member(reader) for _ in range(reader.count(limits.MEMBERS_MAX)))
         reader.end()
         return cls(cluster, epoch, slots, members)
 
@@ -104,9 +102,7 @@ def raise_level(level: int) -> bytes:
 
 def read_moves(reader: Reader) -> list[Move]:
     """Read the moves of a `MOVE_SLOTS`."""
-    count = reader.u32()
-    if count > limits.SLOTS:
-        raise MalformedError(f"too many moves: {count}")
+    count = reader.count(limits.SLOTS)
     return [Move(reader.u16(), reader.u32(), reader.u32()) for _ in range(count)]
 
 
@@ -162,9 +158,7 @@ def read_guard(reader: Reader) -> LeaseGuard:
 
 def read_slots(reader: Reader) -> SlotMap:
     """Read a run-length encoded slot map, which must cover all slots exactly."""
-    count = reader.u32()
-    if count > limits.SLOTS:
-        raise MalformedError(f"too many slot runs: {count}")
+    count = reader.count(limits.SLOTS)
     runs = [SlotRun(reader.u16(), reader.u16()) for _ in range(count)]
     try:
         return SlotMap.from_runs(runs)

@@ -175,10 +175,8 @@ class PlanMoves(NamedTuple):
     def decode(cls, body: bytes) -> PlanMoves:
         """Decode the body. No slot may be in two batches."""
         reader = Reader(body)
-        guard, if_epoch, count = read_guard(reader), reader.u64(), reader.u32()
-        if not 1 <= count <= BATCHES_MAX:
-            raise MalformedError(f"invalid batch count {count}")
-        found = tuple(_read_batch(reader) for _ in range(count))
+        guard, if_epoch = read_guard(reader), reader.u64()
+        found = tuple(_read_batch(reader) for _ in range(reader.count(BATCHES_MAX, least=1)))
         reader.end()
         slots = [slot for batch in found for slot in batch.slots]
         if len(set(slots)) < len(slots):
@@ -220,10 +218,7 @@ def cancel_moves(numbers: Sequence[int] = ()) -> bytes:
 def read_cancelled(body: bytes) -> list[int]:
     """Decode the batch numbers of a `CANCEL_MOVES`."""
     reader = Reader(body)
-    count = reader.u32()
-    if count > BATCHES_MAX:
-        raise MalformedError(f"invalid batch count {count}")
-    numbers = [reader.u64() for _ in range(count)]
+    numbers = [reader.u64() for _ in range(reader.count(BATCHES_MAX))]
     reader.end()
     return numbers
 
