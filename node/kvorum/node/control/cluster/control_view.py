@@ -51,6 +51,7 @@ from kvorum.placement.slots import SlotMap
 from kvorum.placement.topology import Member
 from kvorum.v1 import group_pb2
 
+MIGRATION_RATE_POLICY: Final = "moves.bytes_per_s"
 UPDATE_CHANGES_MAX: Final = 256
 UPDATE_BYTES_MAX: Final = 2 << 20
 
@@ -169,7 +170,7 @@ class ControlView:
         leaders: each shard's leader, by shard number.
         moves: the batches of the latest migration plan, by number.
         quotas: bytes allowed per node, by tenant.
-        policies: the autoscaler's policies, by name.
+        policies: the autoscaler's policies and the migrations' rate limit, by name.
         caught_up: set on a member once it has all that was committed before its start. Until then,
             a namespace that it lacks may exist.
     """
@@ -307,7 +308,7 @@ class ControlView:
         value = ValueEntry.decode(change.value).value if change.value else b""
         if change.name == CLUSTER_POLICY.encode():
             self._incarnation = decode_incarnation(value)
-        if change.name.startswith(POLICY_PREFIX.encode()):
+        if change.name.startswith((POLICY_PREFIX.encode(), MIGRATION_RATE_POLICY.encode())):
             await self._set_policy(change.name.decode(), value)
         self._credentials.pop(change.name, None)
         if value and is_credential(change.name):

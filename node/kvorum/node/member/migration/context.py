@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Final
 
 from kvorum.consensus.machines.control.commands import set_policy
 from kvorum.consensus.machines.control.machine import ControlMachine
@@ -11,14 +10,13 @@ from kvorum.core.errors import UnavailableError
 from kvorum.core.pacing.rate_limiter import UNLIMITED_BYTES_PER_S
 from kvorum.node.config import NodeConfig
 from kvorum.node.control.cluster.channels import PeerChannels
+from kvorum.node.control.cluster.control_view import MIGRATION_RATE_POLICY
 from kvorum.node.control.cluster.slot_map import ServedSlots
 from kvorum.node.control.lifecycle import Lifecycle
 from kvorum.node.member.cluster.membership import Membership, MemberState
 from kvorum.node.member.groups.groups import Groups
 from kvorum.node.runtime.driver import EngineClient
 from kvorum.placement.topology import Member
-
-POLICY: Final = "moves.bytes_per_s"
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,15 +52,15 @@ def live_members(context: MigrationContext, shard: int) -> list[Member]:
 
 def rate_limit_of(machine: ControlMachine) -> int:
     """Return the rate limit in bytes per second, shared by all migrations."""
-    entry = machine.values.policies.get(POLICY.encode())
+    entry = machine.values.policies.get(MIGRATION_RATE_POLICY.encode())
     return decode_rate_limit(None if entry is None else entry.value)
 
 
 def decode_rate_limit(value: bytes | None) -> int:
-    """Return the rate limit for a value of `POLICY`, which is None if it was never set."""
+    """Return the rate limit for the policy's value, which is None if it was never set."""
     return UNLIMITED_BYTES_PER_S if value is None else int.from_bytes(value, "little")
 
 
 def set_throttle(bytes_per_s: int) -> bytes:
     """Return the body of a `SET_POLICY` command that sets the rate limit, which must be above 0."""
-    return set_policy(POLICY, bytes_per_s.to_bytes(8, "little"))
+    return set_policy(MIGRATION_RATE_POLICY, bytes_per_s.to_bytes(8, "little"))

@@ -23,6 +23,7 @@ from functools import partial
 from typing import Final, NamedTuple, NoReturn, TypeAlias
 
 from kvorum.core.errors import InvalidArgumentError, KvorumError, UnavailableError
+from kvorum.node.control.cluster.control_view import MIGRATION_RATE_POLICY
 from kvorum.node.engine.events.base import Effect, NamespaceRecord, Replicate, ReplicateTombstone
 from kvorum.node.engine.events.cluster import (
     PINS_MAX,
@@ -33,7 +34,6 @@ from kvorum.node.engine.events.cluster import (
     PinMark,
 )
 from kvorum.node.member.migration.context import (
-    POLICY,
     MigrationContext,
     decode_rate_limit,
     is_up,
@@ -655,7 +655,7 @@ class OrphanCleanup:
 
     def _deferred_rate(self) -> int:
         """Return this node's part of the cluster's migration limit, within `repair_max`."""
-        limit = decode_rate_limit(self._view.policies.get(POLICY))
+        limit = decode_rate_limit(self._view.policies.get(MIGRATION_RATE_POLICY))
         return max(min(limit // len(self._served_slots.map.members), self._bytes_per_s), 1)
 
     async def _send_tombstones(self) -> None:

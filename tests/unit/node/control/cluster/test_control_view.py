@@ -29,10 +29,16 @@ from kvorum.consensus.machines.control.migrations import MoveEntry, PlanMoves
 from kvorum.consensus.machines.control.namespaces import ON_HOSTS, NamespacePolicy
 from kvorum.core.errors import UnavailableError
 from kvorum.node.control.cluster import control_view
-from kvorum.node.control.cluster.control_view import ControlFeed, ControlUpdate, ControlView
+from kvorum.node.control.cluster.control_view import (
+    MIGRATION_RATE_POLICY,
+    ControlFeed,
+    ControlUpdate,
+    ControlView,
+)
 from kvorum.node.engine.events.base import NamespaceId
 from kvorum.node.engine.events.blocks import SetQuota
 from kvorum.node.ipc.messages import SetSynced
+from kvorum.node.member.migration.context import decode_rate_limit, set_throttle
 from kvorum.placement.moves import Batch
 from kvorum.placement.slots import SlotMap
 from kvorum.placement.topology import Member
@@ -198,6 +204,16 @@ async def test_set_synced_is_sent_once_after_the_initial_state_is_applied() -> N
         control.create("later")
         await follower.catch_up(control)
     assert known == [5]
+
+
+async def test_every_member_knows_the_rate_limit_of_migrations() -> None:
+    """Goal: it also limits the blocks that a source sends from its disk after the switch."""
+    control = Control()
+    control.apply(Kind.SET_POLICY, set_throttle(1_000))
+    follower = Follower(control)
+    with following(follower):
+        await follower.catch_up(control)
+    assert decode_rate_limit(follower.view.policies.get(MIGRATION_RATE_POLICY)) == 1_000
 
 
 async def test_invalidation_gives_the_namespace_a_new_creation_number() -> None:
