@@ -98,6 +98,15 @@ async def tick(period_s: float) -> None:
         job.cancel()
 
 
+async def wait_for_event(event: asyncio.Event, timeout_s: float | None) -> bool:
+    """Return whether an event is set within `timeout_s`. Unlike `wait`, it has its own timer."""
+    try:
+        async with asyncio.timeout(timeout_s):
+            return await event.wait()
+    except TimeoutError:
+        return False
+
+
 async def wait(event: asyncio.Event, period_s: float) -> bool:
     """Wait for `event`, or at most until the next tick of `period_s`, and clear it.
 

@@ -31,7 +31,6 @@ from kvorum.client.config.settings import ClientSettings
 from kvorum.client.monitoring.stats import ClientStats
 from kvorum.client.transport.bulk.sessions import Transports
 from kvorum.client.transport.rpc import RpcClient
-from kvorum.client.transport.wakeup import wait_for_event
 from kvorum.client.types.metadata import ClusterMetadata
 from kvorum.core.errors import (
     ChecksumError,
@@ -54,6 +53,7 @@ from kvorum.core.pacing.backoff import Backoff
 from kvorum.placement.edges import EdgeMap
 from kvorum.placement.mirrors import MirrorPlan
 from kvorum.placement.topology import Member
+from kvorum.system.periodic import wait_for_event
 from kvorum.v1 import cluster_pb2
 from kvorum.v1.context import request_context
 from kvorum.v1.mirrors import parse_mirrors

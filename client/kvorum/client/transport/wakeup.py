@@ -6,14 +6,7 @@ import asyncio
 import contextlib
 from collections.abc import Callable
 
-
-async def wait_for_event(event: asyncio.Event, timeout_s: float | None) -> bool:
-    """Return whether an event is set within `timeout_s`."""
-    try:
-        async with asyncio.timeout(timeout_s):
-            return await event.wait()
-    except TimeoutError:
-        return False
+from kvorum.system.periodic import wait_for_event
 
 
 class Wakeup:

@@ -65,7 +65,6 @@ from kvorum.node.ipc.change_messages import (
 from kvorum.node.ipc.host_messages import DiscardMissed
 from kvorum.node.ipc.server import Handlers
 from kvorum.node.runtime.driver import Driver
-from kvorum.node.runtime.process import wait_for_event
 from kvorum.node.runtime.storage.state_ballast import state_ballast
 from kvorum.node.tiers.tiers import Tiers
 from kvorum.placement.hosts.changes import key_of_tag, tag_of_key
@@ -73,6 +72,7 @@ from kvorum.placement.tenancy import EVENTUAL
 from kvorum.system import periodic
 from kvorum.system.files import read_checksummed, write_checksummed
 from kvorum.system.paths import exists
+from kvorum.system.periodic import wait_for_event
 
 _LOG: Final = logging.getLogger(__name__)
 

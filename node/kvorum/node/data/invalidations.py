@@ -30,7 +30,7 @@ from kvorum.node.engine.events.cluster import Block
 from kvorum.node.ipc.mirror_messages import POLL_S, Invalidations, ReadInvalidations
 from kvorum.node.ipc.server import Handlers
 from kvorum.node.runtime.driver import Driver
-from kvorum.node.runtime.process import wait_for_event
+from kvorum.system.periodic import wait_for_event
 
 ENTRIES_MAX: Final = 8_192
 """Invalidations that a node keeps. A mirror that lacks a discarded one drops its namespace."""

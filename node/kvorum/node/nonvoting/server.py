@@ -47,9 +47,9 @@ from kvorum.node.nonvoting.status import BaseStatus, StatusSources
 from kvorum.node.nonvoting.successor import SuccessorSearch
 from kvorum.node.runtime.arena import Arena
 from kvorum.node.runtime.clock import Clock
-from kvorum.node.runtime.process import wait_for_event
 from kvorum.placement.slots import SlotMap
 from kvorum.placement.topology import ClusterMap, Member
+from kvorum.system.periodic import wait_for_event
 from kvorum.v1 import bulk_pb2, cache_pb2, cluster_pb2, frames, node_health_pb2
 
 _LOG: Final = logging.getLogger(__name__)

@@ -71,14 +71,6 @@ def descriptor_limit() -> int:
     return _DESCRIPTORS if soft == resource.RLIM_INFINITY else soft
 
 
-async def wait_for_event(event: asyncio.Event, timeout_s: float) -> bool:
-    """Wait up to `timeout_s` for an event; return False on timeout."""
-    with contextlib.suppress(TimeoutError):
-        async with asyncio.timeout(timeout_s):
-            return await event.wait()
-    return False
-
-
 async def await_shared(shared: asyncio.Future[_T]) -> _T:
     """Like `asyncio.shield`, which since Python 3.14 logs an error that its waiter has left."""
     await asyncio.wait((shared,))

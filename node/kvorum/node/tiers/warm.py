@@ -45,10 +45,10 @@ from kvorum.node.engine.events.tiers import (
     StageRecode,
 )
 from kvorum.node.runtime.driver import Driver
-from kvorum.node.runtime.process import wait_for_event
 from kvorum.node.tiers.counts import counts_by_name
 from kvorum.node.tiers.settings import encoding_threads
 from kvorum.system import cgroups, periodic
+from kvorum.system.periodic import wait_for_event
 
 if TYPE_CHECKING:
     from kvorum.node.engine.index.namespaces import Namespace

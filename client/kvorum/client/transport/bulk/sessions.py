@@ -16,11 +16,11 @@ from functools import partial
 from typing import TYPE_CHECKING, Final, NamedTuple, NoReturn
 
 from kvorum.client.transport.rpc import RpcClient
-from kvorum.client.transport.wakeup import wait_for_event
 from kvorum.core import limits
 from kvorum.core.errors import KvorumError
 from kvorum.placement.topology import Member
 from kvorum.system import cgroups
+from kvorum.system.periodic import wait_for_event
 from kvorum.v1 import bulk_pb2
 from kvorum.v1.context import request_context
 from kvorum.wire.connections.connection import Connection

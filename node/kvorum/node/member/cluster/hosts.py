@@ -20,11 +20,11 @@ from kvorum.core.status.host_status import absent_host_counters
 from kvorum.core.status.tally import COUNT_MAX
 from kvorum.node.ipc.host_messages import HOST_POLL_S
 from kvorum.node.runtime.clock import Clock
-from kvorum.node.runtime.process import wait_for_event
 from kvorum.placement.hosts.directory import HOSTS_MAX, Directory
 from kvorum.placement.hosts.grants import Grants
 from kvorum.placement.hosts.serials import Confirmation, Serials
 from kvorum.system import periodic
+from kvorum.system.periodic import wait_for_event
 from kvorum.v1 import host_pb2, load_pb2
 
 _LOG: Final = logging.getLogger(__name__)

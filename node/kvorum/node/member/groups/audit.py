@@ -33,7 +33,7 @@ from kvorum.node.engine.events.base import NamespaceId
 from kvorum.node.member.groups.groups import Groups
 from kvorum.node.member.groups.reports import QueuedReport, ReportQueue
 from kvorum.node.runtime.clock import Clock
-from kvorum.node.runtime.process import wait_for_event
+from kvorum.system.periodic import wait_for_event
 from kvorum.v1 import audit_pb2
 from kvorum.v1.audit_messages import ledger_message, ledger_of
 

@@ -53,7 +53,8 @@ from kvorum.core.pacing.backoff import Backoff
 from kvorum.core.write_id import WRITE_ID_FIELD
 from kvorum.node.control.cluster.group import AppliedIndex
 from kvorum.node.member.groups.peer_client import GroupClient
-from kvorum.node.runtime.process import await_shared, ignore_exception, wait_for_event
+from kvorum.node.runtime.process import await_shared, ignore_exception
+from kvorum.system.periodic import wait_for_event
 
 DEADLINE_MS_MAX: Final = 110_000
 """Longest command deadline: slightly below the state machines' limit, to allow for clock skew."""

@@ -38,11 +38,11 @@ from kvorum.node.control.rpc.proto_conversion import batch_message
 from kvorum.node.member.groups.groups import Groups
 from kvorum.node.member.migration.context import MigrationContext, rate_limit_of, set_throttle
 from kvorum.node.member.migration.pins import PinRoomCheck
-from kvorum.node.runtime.process import wait_for_event
 from kvorum.placement.move_driver import MoveDriver, Order, progress
 from kvorum.placement.moves import Action, Batch, MoveStep, batches, cancelled
 from kvorum.placement.plan import Move, plan
 from kvorum.placement.topology import ClusterMap
+from kvorum.system.periodic import wait_for_event
 from kvorum.v1 import shard_pb2
 
 LEASE_NAME: Final = "moves"

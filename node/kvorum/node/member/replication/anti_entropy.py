@@ -34,9 +34,9 @@ from kvorum.node.member.replication.stream import ReplicationStream
 from kvorum.node.member.replication.throttle import BackfillThrottle
 from kvorum.node.member.replication.zone_copies import ZoneCopies
 from kvorum.node.runtime.driver import EngineClient
-from kvorum.node.runtime.process import wait_for_event
 from kvorum.placement.tenancy import EVENTUAL
 from kvorum.system import periodic
+from kvorum.system.periodic import wait_for_event
 
 _LOG: Final = logging.getLogger(__name__)
 

@@ -32,8 +32,8 @@ from kvorum.node.member.replication.holding import HeldBlocks, HoldRequester
 from kvorum.node.member.replication.replicator import Replicator
 from kvorum.node.member.replication.stream import ReplicationStream
 from kvorum.node.runtime.driver import EngineClient
-from kvorum.node.runtime.process import wait_for_event
 from kvorum.placement.topology import Member
+from kvorum.system.periodic import wait_for_event
 from kvorum.v1 import node_health_pb2
 
 _LOG: Final = logging.getLogger(__name__)

@@ -25,9 +25,9 @@ from kvorum.node.engine.events.base import Replicate
 from kvorum.node.engine.replication_queue import Queued, ReplicationQueue
 from kvorum.node.member.cluster.membership import Membership, MemberState
 from kvorum.node.runtime.driver import EngineClient
-from kvorum.node.runtime.process import wait_for_event
 from kvorum.placement.topology import Member
 from kvorum.system import periodic
+from kvorum.system.periodic import wait_for_event
 from kvorum.v1 import replication_pb2
 from kvorum.v1.frames import Frame, replicate_frames
 from kvorum.wire.frames.calls import Method

@@ -35,8 +35,8 @@ from kvorum.node.member.strong.named_values import as_manifest, named_payload
 from kvorum.node.member.strong.payload import Payload, PayloadId
 from kvorum.node.member.strong.peer_client import PeerClient
 from kvorum.node.member.strong.store.payload_store import CHUNK_BYTES
-from kvorum.node.runtime.process import wait_for_event
 from kvorum.system import periodic
+from kvorum.system.periodic import wait_for_event
 
 QUEUED_MAX: Final = 65_536
 """Maximum queued repairs. The periodic scan finds any that are dropped."""

@@ -34,7 +34,6 @@ from kvorum.node.engine.events.tiers import (
     SetCold,
 )
 from kvorum.node.runtime.driver import Driver
-from kvorum.node.runtime.process import wait_for_event
 from kvorum.node.tiers.cold.drive import Drive
 from kvorum.node.tiers.cold.drives import Drives
 from kvorum.node.tiers.cold.segments.io import DecodingSource
@@ -42,6 +41,7 @@ from kvorum.node.tiers.cold.segments.store import WriteItem
 from kvorum.node.tiers.parts import check_part
 from kvorum.node.tiers.settings import TieringSettings
 from kvorum.system import periodic
+from kvorum.system.periodic import wait_for_event
 
 _LOG: Final = logging.getLogger(__name__)
 

@@ -18,12 +18,12 @@ from pathlib import Path
 from typing import Final
 
 from kvorum.core.status.disk_status import DriveCondition
-from kvorum.node.runtime.process import wait_for_event
 from kvorum.node.tiers.cold.segments.store import SegmentStore
 from kvorum.node.tiers.cold.segments.threads import RATE_BYTES_S_MIN, IoThreads
 from kvorum.node.tiers.errors import EXHAUSTED_ERRNOS
 from kvorum.system import periodic
 from kvorum.system.files import NO_SPACE_ERRNOS
+from kvorum.system.periodic import wait_for_event
 
 _LOG: Final = logging.getLogger(__name__)
 

@@ -7,7 +7,6 @@ each key's history short enough to check.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import random
 import time
 from collections import Counter
@@ -22,6 +21,7 @@ import numpy as np
 from kvorum.client import AsyncNamedValues, MissReason, NamespacePolicy
 from kvorum.client.history import Kind, Outcome, Recorder
 from kvorum.core.errors import ChecksumError, InternalError, KvorumError
+from kvorum.system.periodic import wait_for_event
 from kvorum.tools.chaos.workloads.clients import ABSENT, ClientFactory, RetryWindow
 from kvorum.tools.files.block_format import BLOCK_TOKENS
 
@@ -273,10 +273,7 @@ class StrongWorkload:
         audits: list[asyncio.Task[None]] = []
         try:
             while not over.is_set():
-                with contextlib.suppress(TimeoutError):
-                    async with asyncio.timeout(ROUND_S):
-                        await over.wait()
-                if not over.is_set():
+                if not await wait_for_event(over, ROUND_S):
                     # Operations of the previous round end within their deadline.
                     audits.append(asyncio.create_task(self._audit_later(self._number)))
                     self._number += 1

@@ -16,7 +16,6 @@ from kvorum.client.api.sync import Client
 from kvorum.client.engines.shared.audit.hit_blocks import HitBlocks
 from kvorum.client.lowlevel import access
 from kvorum.client.lowlevel.audit_calls import SHARE_S, AuditCalls
-from kvorum.client.transport.wakeup import wait_for_event
 from kvorum.core.audit.ledger import HEARTBEAT_S, OPINIONS_MAX, Ledger, Opinion, Report
 from kvorum.core.audit.rules import DISPUTES_MAX, awaits_report
 from kvorum.core.errors import (
@@ -27,6 +26,7 @@ from kvorum.core.errors import (
 )
 from kvorum.core.keys import KnownKeys
 from kvorum.core.pacing.backoff import Backoff
+from kvorum.system.periodic import wait_for_event
 
 _LOG: Final = logging.getLogger(__name__)
 

@@ -23,9 +23,9 @@ from kvorum.node.engine.events.blocks import ApplyTombstone, DropOverwritten
 from kvorum.node.engine.events.cluster import DropSuspects
 from kvorum.node.ipc.change_messages import EraseOwner
 from kvorum.node.member.context import ServiceContext
-from kvorum.node.runtime.process import wait_for_event
 from kvorum.placement.hosts.changes import Action, Follower, HostChange
 from kvorum.system import periodic
+from kvorum.system.periodic import wait_for_event
 from kvorum.v1 import edge_pb2
 
 _LOG: Final = logging.getLogger(__name__)

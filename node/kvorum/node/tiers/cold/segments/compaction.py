@@ -17,7 +17,6 @@ from typing import Final, TypeAlias
 
 from kvorum.core.errors import ChecksumError
 from kvorum.core.pacing.rate_limiter import RateLimiter
-from kvorum.node.runtime.process import wait_for_event
 from kvorum.node.tiers.cold.segments.catalog import Segment
 from kvorum.node.tiers.cold.segments.erasure import Eraser
 from kvorum.node.tiers.cold.segments.format import pack_record
@@ -28,6 +27,7 @@ from kvorum.node.tiers.cold.segments.threads import IoThreads
 from kvorum.node.tiers.cold.segments.writer import WriteJob, WriteQueue
 from kvorum.node.tiers.errors import AbandonedError, disk_error
 from kvorum.node.tiers.settings import GRANULE_BYTES, SegmentSettings
+from kvorum.system.periodic import wait_for_event
 
 InUse: TypeAlias = "Callable[[Sequence[int], int | None], Sequence[int]]"
 """Returns those of some records that were used since a Unix time in ms, the most valuable first.

@@ -10,10 +10,10 @@ import asyncio
 import time
 from typing import Final
 
-from kvorum.node.runtime.process import wait_for_event
 from kvorum.node.tiers.cold.segments.io import erase_records
 from kvorum.node.tiers.cold.segments.retention import SegmentRetention
 from kvorum.node.tiers.cold.segments.threads import IoThreads
+from kvorum.system.periodic import wait_for_event
 
 PERIOD_S: Final = 1.0
 """Pause between passes. Records share a sync, and a file that empties meanwhile needs no holes."""
