@@ -6,7 +6,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from kvorum.system import malloc
+from kvorum.system.memory import malloc
 
 ROOT = Path(__file__).resolve().parents[2]
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"

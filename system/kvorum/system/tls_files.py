@@ -20,8 +20,8 @@ from typing import Final
 from kvorum.core import limits
 from kvorum.core.config.bundle import client_credential
 from kvorum.core.errors import InvalidArgumentError
-from kvorum.system import memfd
 from kvorum.system.files import read_bytes
+from kvorum.system.memory import memfd
 
 _LOG: Final = logging.getLogger(__name__)
 

@@ -7,7 +7,7 @@ import os
 import numpy as np
 
 from kvorum.node.bulk.shm import for_client
-from kvorum.system.huge_pages import map_aligned
+from kvorum.system.memory.huge_pages import map_aligned
 from kvorum.wire.frames.session import ARENA_HEAD_BYTES
 
 _LIBC = ctypes.CDLL(None, use_errno=True)

@@ -44,7 +44,7 @@ from kvorum.core.fingerprint import Fingerprint
 from kvorum.core.tokens import Tokens, token_array
 from kvorum.core.validation import check_name
 from kvorum.system import native_module
-from kvorum.system.malloc import tune
+from kvorum.system.memory.malloc import tune
 from kvorum.v1.zone_traffic import ZONE_HEADER
 
 T = TypeVar("T")

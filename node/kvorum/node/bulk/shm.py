@@ -17,8 +17,8 @@ import numpy as np
 from kvorum.core.errors import InvalidArgumentError
 from kvorum.node.engine.events.blocks import LocatedParts, PartSpan
 from kvorum.node.engine.memory.allocator import generation_index
-from kvorum.system import memfd
-from kvorum.system.huge_pages import map_aligned
+from kvorum.system.memory import memfd
+from kvorum.system.memory.huge_pages import map_aligned
 from kvorum.wire.frames.frame_sizes import equal_size
 from kvorum.wire.frames.shm_locations import PARTS_HEAD, PLACES_BYTES_MAX, pack_places, places_bytes
 

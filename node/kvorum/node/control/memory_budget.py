@@ -21,7 +21,7 @@ from kvorum.node.engine.settings import (
     default_cold_index_bytes,
 )
 from kvorum.system import cgroups
-from kvorum.system.free_memory import free_memory
+from kvorum.system.memory.free_memory import free_memory
 
 _LOG: Final = logging.getLogger(__name__)
 _MIB: Final = 1 << 20

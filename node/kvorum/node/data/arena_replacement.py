@@ -20,7 +20,7 @@ from typing import Final
 from kvorum.node.engine.events.load import EvictTo, LimitWriters
 from kvorum.node.runtime.arena import Arena
 from kvorum.node.runtime.driver import Driver
-from kvorum.system.free_memory import free_memory
+from kvorum.system.memory.free_memory import free_memory
 
 _LOG: Final = logging.getLogger(__name__)
 

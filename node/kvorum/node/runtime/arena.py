@@ -23,8 +23,9 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Final
 
 from kvorum.core.errors import InvalidArgumentError
-from kvorum.system import cgroups, memfd, numa
-from kvorum.system.huge_pages import advise, collapse, copy_bytes, map_aligned, remap
+from kvorum.system import cgroups
+from kvorum.system.memory import memfd, numa
+from kvorum.system.memory.huge_pages import advise, collapse, copy_bytes, map_aligned, remap
 from kvorum.wire.frames.session import ARENA_HEAD_BYTES
 
 _PAGE: Final = mmap.PAGESIZE

@@ -22,7 +22,7 @@ import resource
 from collections.abc import Coroutine, Mapping
 from typing import Any, Final, TypeVar
 
-from kvorum.system.malloc import SWITCH, TRIM_BYTES, set_option, tune
+from kvorum.system.memory.malloc import SWITCH, TRIM_BYTES, set_option, tune
 
 _LOG: Final = logging.getLogger(__name__)
 _M_ARENA_MAX: Final = -8

@@ -20,7 +20,7 @@ from kvorum.client.transport.bulk.lookup import UNUSED_LOCATIONS_MAX, receive_lo
 from kvorum.client.types.results import Hit, SharedLeases
 from kvorum.core.checksum import crc32c
 from kvorum.node.bulk.shm import shared_file
-from kvorum.system import huge_pages
+from kvorum.system.memory import huge_pages
 from kvorum.wire.connections import shared_memory
 from kvorum.wire.connections.shared_memory import SharedMemory
 from kvorum.wire.frames.header import DESCRIBE, LAST, LOCATE, REPLY

@@ -8,7 +8,7 @@ from kvorum.core.errors import UnavailableError
 from kvorum.node.config import NodeConfig
 from kvorum.node.control import memory_budget
 from kvorum.node.control.memory_budget import wait_for_memory
-from kvorum.system.free_memory import free_memory
+from kvorum.system.memory.free_memory import free_memory
 
 GIB = 1 << 30
 CONFIG = NodeConfig(name="n", memory=463 * GIB)

@@ -14,7 +14,7 @@ from kvorum.node.data import arena_replacement
 from kvorum.node.engine.events.base import NamespaceId, NamespaceRecord, Policy
 from kvorum.node.engine.events.blocks import ApplyNamespace, Pin
 from kvorum.node.runtime.arena import Arena
-from kvorum.system.free_memory import FreeMemory
+from kvorum.system.memory.free_memory import FreeMemory
 from kvorum.wire.frames.header import Opcode
 from kvorum.wire.frames.writes import IF_ABSENT, pack_put
 from tests.integration.support.settling import eventually_async

@@ -12,8 +12,8 @@ from kvorum.node.bulk.requests import staging
 from kvorum.node.data.process import DataProcess
 from kvorum.node.runtime.arena import Arena
 from kvorum.node.runtime.clock import Clock
-from kvorum.system import memfd
 from kvorum.system.files import punch_hole
+from kvorum.system.memory import memfd
 from kvorum.wire.frames.header import NODE_CHECKSUMS
 from kvorum.wire.frames.session import ARENA_HEAD_BYTES
 from tests.integration.support.stray_writes import flip

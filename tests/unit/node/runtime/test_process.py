@@ -12,7 +12,7 @@ import pytest
 
 from kvorum.node.runtime import process
 from kvorum.node.runtime.process import raise_descriptor_limit
-from kvorum.system import malloc
+from kvorum.system.memory import malloc
 
 GLIBC = platform.libc_ver()[0] == "glibc"
 

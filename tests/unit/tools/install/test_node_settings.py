@@ -9,7 +9,7 @@ import pytest
 
 from kvorum.core.config.setting_scopes import locality_warnings, role_warnings
 from kvorum.node.tiers.cold.segments import space
-from kvorum.system.free_memory import FreeMemory
+from kvorum.system.memory.free_memory import FreeMemory
 from kvorum.tools.errors import FileError, UsageError
 from kvorum.tools.install import node_settings, systemd
 from kvorum.tools.install.node_settings import HOST, MEMBER, MachineSettings, Resources

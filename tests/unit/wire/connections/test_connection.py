@@ -29,7 +29,7 @@ from kvorum.core.errors import (
     UnavailableError,
 )
 from kvorum.core.lookups.block_states import STATE
-from kvorum.system import memfd
+from kvorum.system.memory import memfd
 from kvorum.wire.connections.connection import Connection
 from kvorum.wire.connections.endpoints import Endpoint
 from kvorum.wire.connections.shared_memory import SharedMemory

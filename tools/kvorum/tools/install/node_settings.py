@@ -24,7 +24,7 @@ from kvorum.node.engine.settings import CAPACITY_BYTES_MAX
 from kvorum.node.host.config import host_config
 from kvorum.node.tiers.cold.startup import check_share
 from kvorum.placement.cluster_file import ClusterFile
-from kvorum.system.free_memory import free_memory
+from kvorum.system.memory.free_memory import free_memory
 from kvorum.tools.errors import UsageError
 from kvorum.tools.inputs import read_file
 from kvorum.tools.install import drives

@@ -33,9 +33,9 @@ from kvorum.node.tiers.cold.drive_list import DriveList, read_id
 from kvorum.node.tiers.cold.ownership import Claim, KnownDrives, foreign_drive, read_owner
 from kvorum.node.tiers.cold.segments.recovery import has_segments
 from kvorum.placement.credentials import initial_host_token
-from kvorum.system import memfd
 from kvorum.system.files import atomic_write, reserve
 from kvorum.system.local_peers import SOCKET_DIRECTORY
+from kvorum.system.memory import memfd
 from kvorum.tools.errors import FileError
 from kvorum.tools.inputs import read_cluster_file
 from kvorum.tools.install import drives

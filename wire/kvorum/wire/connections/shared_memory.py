@@ -21,8 +21,8 @@ import numpy.typing as npt
 
 from kvorum.core.checksum import FrameSums
 from kvorum.core.errors import InternalError
-from kvorum.system import memfd
-from kvorum.system.huge_pages import collapse, detach, map_aligned
+from kvorum.system.memory import memfd
+from kvorum.system.memory.huge_pages import collapse, detach, map_aligned
 from kvorum.wire.frames.session import ARENA_HEAD_BYTES, AuthResult
 from kvorum.wire.frames.shm_locations import Locations
 

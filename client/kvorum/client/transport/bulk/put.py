@@ -15,7 +15,7 @@ from kvorum.core.errors import (
     OverloadedError,
     UnavailableError,
 )
-from kvorum.system.huge_pages import HUGE_PAGE_BYTES
+from kvorum.system.memory.huge_pages import HUGE_PAGE_BYTES
 from kvorum.wire.connections.connection import Connection
 from kvorum.wire.connections.shared_memory import StagingArea
 from kvorum.wire.connections.stream import Timeouts

@@ -15,7 +15,7 @@ from kvorum.client.transport.bulk.put import put, put_one
 from kvorum.client.transport.store_messages import PutBatch
 from kvorum.core.checksum import crc32c
 from kvorum.core.errors import ChecksumError, InternalError, InvalidArgumentError, OverloadedError
-from kvorum.system import memfd
+from kvorum.system.memory import memfd
 from kvorum.wire.connections.shared_memory import StagingArea
 from kvorum.wire.frames.errors import pack_error
 from kvorum.wire.frames.header import LAST, REPLY, TRAILER, Opcode

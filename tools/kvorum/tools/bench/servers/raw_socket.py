@@ -17,7 +17,7 @@ import threading
 from collections.abc import Mapping
 from pathlib import Path
 
-from kvorum.system import memfd
+from kvorum.system.memory import memfd
 from kvorum.tools.bench.clients import raw_socket as protocol
 from kvorum.tools.bench.results import CLIENTS_MAX, PROMPT_BYTES_MAX
 from kvorum.tools.bench.stream import HOST, Stream

@@ -23,7 +23,7 @@ import torch
 
 from kvorum.client.engines.vllm import releases
 from kvorum.client.engines.vllm.transfer import pinning
-from kvorum.system import huge_pages
+from kvorum.system.memory import huge_pages
 from kvorum.wire.connections.shared_memory import SharedMemory
 
 _LOG: Final = logging.getLogger("vllm.kvorum")

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from kvorum.node.runtime.arena import Arena
-from kvorum.system import numa
+from kvorum.system.memory import numa
 
 POLICIES = Path("/proc/self/numa_maps")
 

@@ -1,0 +1,1 @@
+"""How a process gets its memory from the kernel and the C library."""
