@@ -78,7 +78,7 @@ class ReuseSampler:
             return
         if key in self._entries and not is_fresh:
             return
-        self.forget(key)
+        self.forget((key,))
         self._entries[key] = entry = _Entry(key, slot, size_bytes)
         self._push(entry, is_use=is_fresh)
 

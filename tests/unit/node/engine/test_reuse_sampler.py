@@ -116,6 +116,19 @@ def test_a_deleted_block_is_no_avoidable_miss():
     assert working_set_blocks(engine) == 0
 
 
+def test_a_block_that_is_stored_again_counts_once_in_the_depth():
+    engine = engine_of(16)
+    serve(engine, range(4_000))
+    sampler = engine._state.context.reuse
+    before = len(sampler), sampler._depth_bytes
+
+    for key in list(sampler._entries):
+        sampler.add(key, sampler._entries[key].slot, PAGE, is_fresh=True)
+
+    assert before[0] > 0
+    assert (len(sampler), sampler._depth_bytes) == before
+
+
 def test_adding_a_shard_does_not_change_the_working_set():
     """The new shard also receives blocks that are never requested again."""
     old, new, half = engine_of(512), engine_of(512), limits.SLOTS // 2
