@@ -3,11 +3,11 @@
 import pytest
 
 from kvorum.client import NamespacePolicy, Tls, prompts
-from tests.integration.edge.test_edges import TOKENS
+from tests.integration.edge.test_edges import TOKENS, edge_blocks, new_site, warm
 from tests.integration.hosts.fleet import MIB, MODEL, is_restored, new_fleet, prompt_of
 from tests.integration.hosts.test_pin_durability import is_absent
 from tests.integration.support.owners import owned_by
-from tests.integration.support.prompts import TIMEOUT_S, store
+from tests.integration.support.prompts import TIMEOUT_S, Prompt, load, store
 from tests.integration.support.settling import eventually
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(400)]
@@ -72,3 +72,66 @@ def test_a_member_that_was_stopped_applies_an_erasure_to_its_drives(tmp_path):
         fleet.cluster.restart(away)
         eventually(lambda: is_restored(client, LATER) and is_restored(client, PINNED))
         assert is_absent(client, ANN)
+
+
+def test_an_edge_stops_serving_erased_blocks(tmp_path):
+    with new_site(tmp_path, zones=1) as site, site.client(namespace="n") as client:
+        with owned_by("ann"):
+            erased = warm(client, Prompt.draw(4, 1))
+        with owned_by("bob"):
+            kept = warm(client, Prompt.draw(4, 2))
+        with site.direct(site.edges()[0], "n", erased) as present_at_edge:
+            assert present_at_edge() == 4
+            assert erase(site, "ann") == 4
+            eventually(present_at_edge, holds=lambda present: present == 0)
+        assert load(client, erased.tokens).tokens == 0
+        eventually(lambda: edge_blocks(client, [kept]) == 4)
+
+
+@pytest.mark.usefixtures("short_timers")
+@pytest.mark.parametrize("tier", ["eventual", "strong"])
+def test_erasures_during_and_after_a_migration_reach_both_shards(tmp_path, tier):
+    policy = NamespacePolicy(locality="spread", tier=tier)
+    users = {
+        user: [prompt_of(4, seed, number) for number in range(24)]
+        for seed, user in enumerate(["during", "after", "kept"])
+    }
+    with (
+        new_fleet(tmp_path, zones=1, hosts=0) as fleet,
+        fleet.client(namespace="n", fingerprint=MODEL, policy=policy) as client,
+    ):
+        for user, own in users.items():
+            with owned_by(user):
+                for prompt in own:
+                    store(client, prompt)
+        shard = fleet.cluster.add_shard()
+        fleet.admin(lambda admin: admin.shards.rebalance(add=[shard], bytes_per_s=MIB))
+
+        def moves():
+            return fleet.admin(lambda admin: admin.shards.moves())
+
+        eventually(lambda: moves().moved)
+        assert not moves().is_over
+        assert erase(fleet, "during").unconfirmed == ()
+        eventually(lambda: moves().is_over, deadline_s=200)
+        assert erase(fleet, "after").unconfirmed == ()
+
+        eventually(lambda: all(is_restored(client, prompt) for prompt in users["kept"]))
+        assert all(is_absent(client, prompt) for prompt in users["during"] + users["after"])
+
+
+def test_a_full_host_erases_the_blocks_that_are_only_on_its_drives(tmp_path):
+    own = [prompt_of(40, 9, number) for number in range(12)]  # 30 MiB
+    with (
+        new_fleet(tmp_path, zones=1, hosts=1, memory_bytes=16 * MIB, disk_bytes=128 * MIB) as fleet,
+        fleet.engines(0, namespace="n") as (client,),
+    ):
+        for number, prompt in enumerate(own):
+            with owned_by("bob" if number % 2 else "ann"):
+                store(client, prompt)
+            fleet.wait_for_disk(0)
+        assert erase(fleet, "ann") == 6 * 40
+        fleet.cluster.kill("host-0")
+        fleet.cluster.restart("host-0")
+        eventually(lambda: all(is_restored(client, prompt) for prompt in own[1::2]))
+        assert all(is_absent(client, prompt) for prompt in own[::2])

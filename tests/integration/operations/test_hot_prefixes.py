@@ -15,10 +15,12 @@ from kvorum.cli.main import run
 from kvorum.client import Client, ClientSettings, NamespacePolicy, Tls
 from kvorum.client.engines.shared.keyed import KeyedStore, Value, keyed_fingerprint
 from kvorum.client.engines.shared.settings import ConnectorSettings
+from kvorum.client.prompts import PromptStore, delete_user
 from kvorum.core import limits
 from kvorum.node.member.timers import SCALE_VARIABLE
 from kvorum.tools.local.cluster import LocalCluster, LocalSettings
 from tests.integration.node.rig import OPAQUE
+from tests.integration.support.owners import owned_by
 from tests.integration.support.settling import eventually
 
 pytestmark = [pytest.mark.slow, pytest.mark.alone]
@@ -144,6 +146,13 @@ def test_changes_reach_the_mirrors(cluster):
         flags = ["--endpoint", cluster.endpoints[0]]
         assert run(["namespace", "invalidate", a.namespace, *flags]) == 0
         eventually(partial(all_read, []), "the invalidation")
+
+
+def test_an_erasure_reaches_the_mirrors(cluster):
+    with owned_by("ann"), spread_out(cluster) as workload, PromptStore(cluster.endpoints) as store:
+        assert counters(workload.clients[0], "mirrored_slots").total()
+        assert delete_user(store, "ann").unconfirmed == ()
+        eventually(lambda: not any(map(workload.read, workload.clients * 20)), "the erasure")
 
 
 def test_values_by_key_are_read_from_mirrors(cluster):
