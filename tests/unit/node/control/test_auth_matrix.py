@@ -74,7 +74,8 @@ def accepted(caller, token, **allowed):
 
 def test_the_matrix_has_every_public_method():
     public = {name for name in vars(Authenticator) if not name.startswith("_")}
-    assert public == {*METHODS, "owner", "is_peer_token", "expires_ms", "update", "counters"}
+    others = {"owner", "is_peer_token", "expires_ms", "update", "counters", "check_tenant"}
+    assert public == {*METHODS, *others}
 
 
 @pytest.mark.parametrize(
