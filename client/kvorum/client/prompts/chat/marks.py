@@ -74,7 +74,8 @@ def users_of(body: Mapping[str, Any], *others: object) -> list[Any]:
     names += [body.get("user"), body.get("safety_identifier")]
     names.append(metadata_of(body, "metadata").get("user_id"))
     names.append(metadata_of(body, "litellm_metadata").get("user"))
-    return [name for at, name in enumerate(names) if name and name not in names[:at]]
+    names = [name for name in names if name or type(name) is int]  # 0 is an id, False is not
+    return [name for at, name in enumerate(names) if name not in names[:at]]
 
 
 def metadata_of(body: Mapping[str, Any], field: str) -> Mapping[str, Any]:

@@ -136,3 +136,8 @@ def test_an_upload_of_audio_is_refused_only_with_a_user_or_parameters(plain, opt
 @pytest.mark.parametrize("path", ["/tokenize", "/v1/images/generations", "/v1/moderations"])
 def test_a_request_that_saves_no_kv_keeps_its_user(plain, path):
     assert sent(wrap_openai(plain), path, user="ann") == {"user": "ann"}
+
+
+def test_the_user_id_0_is_sent(plain):
+    body = sent(wrap_openai(plain), "/v1/completions", metadata={"user_id": 0})
+    assert body["kv_transfer_params"] == {"kvorum": {"user": 0}}
