@@ -108,3 +108,12 @@ def test_a_conversation_is_erased_alone(client, pins, ann):
     trip, taxes = chat(client, 2, ann, None, "trip"), chat(client, 3, ann, None, "taxes")
     assert prompts.ConversationIndex(pins).delete_conversation(ann, "trip") == 3
     eventually(lambda: (present(client, trip), present(client, taxes)) == (4, 7))
+
+
+def test_a_listed_block_that_its_owner_has_lost_does_not_count_as_kept(client, pins, store, ann):
+    """`record` protects no block that the user's own request has stored."""
+    own = chat(client, 2, ann)
+    index = prompts.ConversationIndex(pins)
+    assert index.record(ann, "trip", own, shared_tokens=len(SYSTEM))
+    assert prompts.delete_user(store, ann).kept == 0
+    eventually(lambda: not present(client, own))

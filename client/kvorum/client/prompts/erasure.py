@@ -129,7 +129,7 @@ def erase_listed(
     pins.chains.delete_blocks(own, failed)
     tally.blocks += len(own.keys() & present.keys())
     tally.recorded += len(own)
-    tally.kept += len(blocks) - len(own)
+    tally.kept += len(present.keys() - own.keys())
     tally.unconfirmed |= failed
     return None if failed else blocks.keys() - own.keys()
 
