@@ -125,7 +125,7 @@ class ConversationIndex:
             user: the user's id.
             conversation: the conversation's id, at most 256 characters.
             tokens: all token ids whose KV the engine stores, including generated ones.
-            shared_tokens: leading tokens that are not the user's data and are never deleted.
+            shared_tokens: leading tokens that this record does not make the user's data.
             extras: the key extras that the engine uses.
         """
         _owner(user, conversation)
@@ -249,7 +249,7 @@ class ConversationIndex:
         return _delete_everywhere(self._store, [owner], self._pins.client)
 
     def delete_conversation(self, user: Id, conversation: Id) -> Deletion:
-        """Delete one conversation and the blocks that only it uses; raises like `delete_user`."""
+        """Delete a conversation and the blocks that it has stored; raises like `delete_user`."""
         _owner(user, conversation)
         owner = Owner(hashed_name(user, "user"), hashed_name(conversation, "conversation"))
         client, tally, namespaces = self._pins.client, Tally(), self._store.namespaces()
@@ -324,7 +324,7 @@ class ConversationIndex:
 def delete_user(store: PromptStore, user: Id) -> Deletion:
     """Delete everything that was filed under a user, in all of the tenant's namespaces and stores.
 
-    That is the user's conversations with the blocks that only they use, tool results, semantic
+    That is the user's conversations with the blocks that they have stored, tool results, semantic
     entries and image features. If nothing is filed, the result's `recorded` and `values` are 0.
 
     Raises:
