@@ -183,6 +183,8 @@ LEASE_S_DEFAULT: Final = 10.0
 """Default duration of a lease."""
 LEASE_S_MAX: Final = 60.0
 """A lease."""
+ERASURE_PAGE_BLOCKS: Final = 32_768
+"""Pinned and strong blocks that one response to an erasure names."""
 HOST_ERASURES_REPORTED: Final = 64
 """The latest erasures, one for each namespace, whose counts a host node reports."""
 HOST_LEASE_S_DEFAULT: Final = 10.0

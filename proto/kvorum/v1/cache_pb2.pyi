@@ -1037,12 +1037,15 @@ class EraseRequest(_message.Message):
     TAG_FIELD_NUMBER: _builtins.int
     ON_HOSTS_FIELD_NUMBER: _builtins.int
     NAMESPACE_FIELD_NUMBER: _builtins.int
+    FIRST_KEY_FIELD_NUMBER: _builtins.int
     tag: _builtins.int
     """The tag of a cache salt, a user or a conversation; not 0."""
     on_hosts: _builtins.bool
     """Whether to erase on the host nodes instead of this member. That needs a quorum."""
     namespace: _builtins.str
     """The only namespace to erase in; empty for all."""
+    first_key: _builtins.bytes
+    """The response names no remaining block with a lower key: empty, or a `next_key`."""
     @_builtins.property
     def context(self) -> _common_pb2.RequestContext:
         """Caller metadata."""
@@ -1054,10 +1057,11 @@ class EraseRequest(_message.Message):
         tag: _builtins.int = ...,
         on_hosts: _builtins.bool = ...,
         namespace: _builtins.str = ...,
+        first_key: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["context", b"context"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["context", b"context", "namespace", b"namespace", "on_hosts", b"on_hosts", "tag", b"tag"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["context", b"context", "first_key", b"first_key", "namespace", b"namespace", "on_hosts", b"on_hosts", "tag", b"tag"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1110,6 +1114,9 @@ class EraseResponse(_message.Message):
     ANSWERER_FIELD_NUMBER: _builtins.int
     NAMESPACES_FIELD_NUMBER: _builtins.int
     UNCONFIRMED_HOSTS_FIELD_NUMBER: _builtins.int
+    NEXT_KEY_FIELD_NUMBER: _builtins.int
+    next_key: _builtins.bytes
+    """The `first_key` of the next page of remaining blocks; empty after the last."""
     @_builtins.property
     def answerer(self) -> _common_pb2.Answerer:
         """The responding node."""
@@ -1128,10 +1135,11 @@ class EraseResponse(_message.Message):
         answerer: _common_pb2.Answerer | None = ...,
         namespaces: _abc.Iterable[Global___ErasedBlocks] | None = ...,
         unconfirmed_hosts: _abc.Iterable[_builtins.str] | None = ...,
+        next_key: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["answerer", b"answerer"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["answerer", b"answerer", "namespaces", b"namespaces", "unconfirmed_hosts", b"unconfirmed_hosts"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["answerer", b"answerer", "namespaces", b"namespaces", "next_key", b"next_key", "unconfirmed_hosts", b"unconfirmed_hosts"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

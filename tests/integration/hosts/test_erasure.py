@@ -1,8 +1,11 @@
 """An erasure reaches every copy, also on the drives of nodes that were away."""
 
+from dataclasses import replace
+
 import pytest
 
 from kvorum.client import NamespacePolicy, Tls, prompts
+from kvorum.core import limits
 from tests.integration.edge.test_edges import TOKENS, edge_blocks, new_site, warm
 from tests.integration.hosts.fleet import MIB, MODEL, is_restored, new_fleet, prompt_of
 from tests.integration.hosts.test_pin_durability import is_absent
@@ -15,13 +18,15 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(400)]
 ANN, BOB, PINNED, LATER = (prompt_of(40, number) for number in range(4))
 
 
+def open_store(fleet):
+    tls = Tls.from_files(**fleet.tls_files)
+    return prompts.PromptStore(
+        fleet.cluster.endpoints, token=TOKENS["alpha"], tls=tls, timeout_s=TIMEOUT_S
+    )
+
+
 def erase(fleet, user):
-    options = {
-        "token": TOKENS["alpha"],
-        "tls": Tls.from_files(**fleet.tls_files),
-        "timeout_s": TIMEOUT_S,
-    }
-    with prompts.PromptStore(fleet.cluster.endpoints, **options) as opened:
+    with open_store(fleet) as opened:
         return prompts.delete_user(opened, user)
 
 
@@ -135,3 +140,28 @@ def test_a_full_host_erases_the_blocks_that_are_only_on_its_drives(tmp_path):
         fleet.cluster.restart("host-0")
         eventually(lambda: all(is_restored(client, prompt) for prompt in own[1::2]))
         assert all(is_absent(client, prompt) for prompt in own[::2])
+
+
+def test_many_blocks_that_an_operator_has_pinned_hide_no_other_pin(tmp_path):
+    tiny = replace(MODEL, layers=1, kv_heads=1, head_size=2)
+    kept = [Prompt.draw(2_100, 1, number, fingerprint=tiny) for number in range(17)]
+    own = Prompt.draw(400, 2, fingerprint=tiny)
+    assert limits.ERASURE_PAGE_BLOCKS < 17 * 2_100
+    with (
+        new_fleet(tmp_path, zones=1, hosts=0, memory_bytes=256 * MIB) as fleet,
+        fleet.client(namespace="n", fingerprint=tiny) as client,
+        open_store(fleet) as opened,
+    ):
+        with owned_by("ann"):
+            for prompt in (*kept, own):
+                store(client, prompt)
+        for prompt in kept:
+            client.pin(prompt.tokens)
+        pins = prompts.PinnedPrefixes(opened, client)
+        pins.hold("request/owner/#turn", pins.chains.keys(own.tokens, None), 2e9)
+
+        done = prompts.delete_user(opened, "ann")
+
+        assert (done, done.kept) == (400, 17 * 2_100)
+        assert is_absent(client, own)
+        assert "request/owner/#turn" not in pins.read()

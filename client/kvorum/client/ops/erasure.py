@@ -52,8 +52,14 @@ async def erase_on_members(tag: int, namespace: str, driver: AsyncDriver) -> Era
     erased = Erased()
 
     async def erase(member: Member) -> None:
+        request = cache_pb2.EraseRequest(tag=tag, namespace=namespace)
         try:
-            erased.add(await _call(driver, meta, member, tag, namespace, on_hosts=False))
+            while True:
+                response = await _call(driver, meta, member, request)
+                erased.add(response)
+                if not response.next_key:
+                    return
+                request.first_key = response.next_key
         except InvalidArgumentError:
             raise
         except KvorumError:
@@ -68,10 +74,11 @@ async def erase_on_hosts(tag: int, namespace: str, driver: AsyncDriver) -> Erase
     meta, _ = await driver.begin()
     erased = Erased()
     members = driver.hangs.hung_last(meta.map.nearest(meta.map.shard_members(0), meta.zone))
+    request = cache_pb2.EraseRequest(tag=tag, namespace=namespace, on_hosts=True)
     failure: KvorumError | None = None
     for member in members:
         try:
-            erased.add(await _call(driver, meta, member, tag, namespace, on_hosts=True))
+            erased.add(await _call(driver, meta, member, request))
         except KvorumError as error:
             failure = error
         else:
@@ -79,16 +86,8 @@ async def erase_on_hosts(tag: int, namespace: str, driver: AsyncDriver) -> Erase
     raise UnavailableError(f"cannot log the erasure for the host nodes: {failure}")
 
 
-async def _call(  # the request's fields
-    driver: AsyncDriver,
-    meta: ClusterMetadata,
-    member: Member,
-    tag: int,
-    namespace: str,
-    *,
-    on_hosts: bool,
+async def _call(
+    driver: AsyncDriver, meta: ClusterMetadata, member: Member, request: cache_pb2.EraseRequest
 ) -> cache_pb2.EraseResponse:
-    request = cache_pb2.EraseRequest(
-        context=request_context(meta.map_digest), tag=tag, namespace=namespace, on_hosts=on_hosts
-    )
+    request.context.CopyFrom(request_context(meta.map_digest))
     return await driver.rpc.unary(member, driver.rpc.link(member).cache.Erase, request, _CALL_S)

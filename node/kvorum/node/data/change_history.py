@@ -14,6 +14,7 @@ import logging
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from functools import partial
+from heapq import nsmallest
 from itertools import compress
 from pathlib import Path
 from typing import Final, Protocol
@@ -89,8 +90,6 @@ _SYNC_S: Final = 0.25
 _CHECKPOINT_S: Final = 5.0
 _CHECKPOINT_PAUSE_S: Final = 0.05
 _LAST_USE_MS: Final = 60_000
-_PINNED_MAX: Final = 65_536
-"""Pinned blocks that the reply to an erasure names."""
 
 
 class Progress(Protocol):
@@ -233,7 +232,8 @@ class ChangeHistory:
             if not await self._tiers.sync():
                 raise UnavailableError("a drive has not recorded the erasure yet", field="cold_dir")
             await self._overwrites.sync()  # for the blocks that are not restored yet
-        return erased
+        later = (block for block in erased.pinned if block[0] >= request.first_key)
+        return erased._replace(pinned=nsmallest(limits.ERASURE_PAGE_BLOCKS + 1, later))
 
     async def erase(self, name: NamespaceId, tag: int, clock: int) -> ErasedPage:
         """Remove a tag's blocks up to a timestamp from the index, in steps; return the totals.
@@ -248,7 +248,7 @@ class ChangeHistory:
         while True:
             page = self._driver.apply(event)
             blocks += page.blocks
-            pinned += page.pinned[: max(_PINNED_MAX - len(pinned), 0)]
+            pinned += page.pinned
             if page.following is None:
                 break
             event = replace(event, start=page.following)

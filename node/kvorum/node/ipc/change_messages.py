@@ -82,8 +82,10 @@ class EraseOwner(Event[ErasedPage]):
     """Member: erase a tag's blocks, and reply with the totals once that is durable.
 
     With a `clock` it repeats an erasure from the hosts' log, for blocks that were copied meanwhile.
+    The reply has one page of the pinned blocks from `first_key` on, and the block after that.
     """
 
     namespace: NamespaceId
     tag: int
     clock: int = 0
+    first_key: bytes = b""

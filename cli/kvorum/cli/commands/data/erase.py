@@ -64,7 +64,7 @@ def command(
     subject = "salt" if user is None else "user"
     if not (done.recorded or done.values or done.unconfirmed):
         if done.kept:
-            found = f"all {done.kept} blocks of this user are shared"
+            found = f"all {done.kept} blocks of this user are pinned or shared"
         else:
             found = f"nothing is recorded for this {subject}"
         error = NotFoundError(f"nothing was erased: {found}. {_SCOPE}")

@@ -4,11 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import time
-from itertools import islice
-from typing import Final
 
 from kvorum.core import limits, owners
 from kvorum.core.errors import InvalidArgumentError
+from kvorum.core.limits import ERASURE_PAGE_BLOCKS
 from kvorum.node.control.cluster.group import require_control
 from kvorum.node.control.rpc.interceptor import Context, remaining_s
 from kvorum.node.engine.events.base import NamespaceRecord
@@ -17,8 +16,29 @@ from kvorum.node.member.context import ServiceContext
 from kvorum.node.member.service.strong_blocks import StrongBlocks
 from kvorum.v1 import cache_pb2
 
-REMAINING_MAX: Final = 32_768
-"""Blocks that the response to an erasure names."""
+
+class _Page:
+    """Collects the remaining blocks with the lowest keys, and their slots and namespaces."""
+
+    def __init__(self, first_key: bytes) -> None:
+        self._first_key = first_key
+        self._blocks: list[tuple[bytes, int, str]] = []
+
+    def add(self, key: bytes, slot: int, namespace: str) -> None:
+        if key >= self._first_key:
+            self._blocks.append((key, slot, namespace))
+        if len(self._blocks) > 2 * ERASURE_PAGE_BLOCKS:
+            self._blocks = sorted(self._blocks)[: ERASURE_PAGE_BLOCKS + 1]
+
+    def write(self, response: cache_pb2.EraseResponse) -> None:
+        self._blocks.sort()
+        if len(self._blocks) > ERASURE_PAGE_BLOCKS:
+            response.next_key = self._blocks[ERASURE_PAGE_BLOCKS][0]
+        found = {one.namespace: one for one in response.namespaces}
+        for key, slot, name in self._blocks[:ERASURE_PAGE_BLOCKS]:
+            if name not in found:
+                found[name] = response.namespaces.add(namespace=name)
+            found[name].remaining.add(key=key, slot=slot)
 
 
 class ErasureService:
@@ -54,29 +74,22 @@ class ErasureService:
             return response
         strong = list(filter(self._strong.is_strong, records))
         eventual = [record for record in records if not self._strong.is_strong(record)]
-        await self._erase_eventual(eventual, request.tag, response)  # it needs no quorum
-        room = REMAINING_MAX - sum(len(found.remaining) for found in response.namespaces)
-        for name, blocks in (await self._strong.owned(strong, request.tag, room, context)).items():
-            response.namespaces.add(namespace=name, remaining=blocks)
-        return response
-
-    async def _erase_eventual(
-        self, records: list[NamespaceRecord], tag: int, response: cache_pb2.EraseResponse
-    ) -> None:
-        room, zones = REMAINING_MAX, len(self._node.map_store.map.zones)
-        for record in records:
+        page, zones = _Page(request.first_key), len(node.map_store.map.zones)
+        for record in eventual:  # first, because they need no quorum
+            event = EraseOwner(record.id, request.tag, first_key=request.first_key)
             # It continues after the caller's deadline, so that a repeated call has less to do.
-            erased = await asyncio.shield(self._node.driver.apply(EraseOwner(record.id, tag)))
-            if not erased.blocks and not erased.pinned:
-                continue
-            found = response.namespaces.add(
-                namespace=record.id.name,
-                count=erased.blocks,
-                copies=min(record.policy.replicas, zones),
-            )
-            for key, slot in islice(erased.pinned, room):
-                found.remaining.add(key=key, slot=slot)
-            room -= len(found.remaining)
+            erased = await asyncio.shield(node.driver.apply(event))
+            if erased.blocks:
+                copies = min(record.policy.replicas, zones)
+                response.namespaces.add(
+                    namespace=record.id.name, count=erased.blocks, copies=copies
+                )
+            for key, slot in erased.pinned:
+                page.add(key, slot, record.id.name)
+        async for block in self._strong.owned(strong, request.tag, context):
+            page.add(*block)
+        page.write(response)
+        return response
 
     async def _erase_on_hosts(
         self, records: list[NamespaceRecord], tag: int, response: cache_pb2.EraseResponse

@@ -9,9 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections import defaultdict
 from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
-from contextlib import aclosing
 from itertools import compress
 from struct import iter_unpack
 from typing import Any, Final, TypeAlias
@@ -169,21 +167,16 @@ class StrongBlocks:
         return await self._host.tier.delete(entry, request.blocks, left_s, request.write_id)
 
     async def owned(
-        self, records: Sequence[NamespaceRecord], tag: int, count_max: int, context: Context
-    ) -> dict[str, list[common_pb2.BlockRef]]:
-        """Return the blocks that the erasure of a tag covers, by namespace."""
+        self, records: Sequence[NamespaceRecord], tag: int, context: Context
+    ) -> AsyncIterator[tuple[bytes, int, str]]:
+        """Yield the key, slot and namespace of each block that the erasure of a tag covers."""
         names = {self.entry(record).number: record.id.name for record in records}
-        found = defaultdict[str, list[common_pb2.BlockRef]](list)
         if not names:
-            return found
+            return
         tier = self._host.tier
         await tier.prepare_read(common_pb2.READ_CONSISTENCY_LINEARIZABLE, self.left_s(context))
-        async with aclosing(blocks_with(tier.context, names, tag)) as blocks:
-            async for number, block in blocks:
-                if sum(map(len, found.values())) >= count_max:
-                    break
-                found[names[number]].append(block)
-        return found
+        async for number, block in blocks_with(tier.context, names, tag):
+            yield block.key, block.slot, names[number]
 
     async def resolve(
         self, request: cache_pb2.ResolveWriteRequest, record: NamespaceRecord, context: Context
