@@ -73,9 +73,9 @@ async def test_a_node_that_tried_to_register_before_the_bootstrap_tries_again():
     rejected, outcomes = asyncio.Event(), []
     bootstrap, register = Housekeeper._bootstrap, ControlClient.register
 
-    async def bootstrap_late(housekeeper):
+    async def bootstrap_late(housekeeper, control):
         await rejected.wait()
-        await bootstrap(housekeeper)
+        await bootstrap(housekeeper, control)
 
     async def record_joins(*arguments, **options):
         result, revision = await register(*arguments, **options)

@@ -100,7 +100,8 @@ def whole_comparisons(monkeypatch: pytest.MonkeyPatch) -> asyncio.Event:
     allowed, missing = asyncio.Event(), ReplicaComparer.missing
 
     async def wait_first(*args: Any, **options: Any) -> AsyncIterator[Any]:
-        await allowed.wait()
+        if not options.get("in_use_only"):
+            await allowed.wait()
         async for found in missing(*args, **options):
             yield found
 

@@ -74,6 +74,7 @@ async def test_the_heartbeat_of_a_member_with_level_0_is_refused(cluster_level):
     file = local_file(2)
     request = hello(file)
     request.ClearField("protocol_level")
+    request.caller.incarnation = 1_001  # it was restarted with the earlier release
     async with running(file, [A, B]) as nodes, Caller(nodes[0].address, token=file.peer_token) as b:
         await founded(nodes)
         assert levels(nodes) == {cluster_level}
