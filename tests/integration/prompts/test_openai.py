@@ -327,12 +327,13 @@ class TestSemanticCache:
 
     def test_teams_users_and_parameters_are_separate(self, plain, cache, store):
         client = wrap_openai(plain, secret=b"s", cache=cache)
-        cases = [("a", {}), ("b", {}), ("a", {"user": "ann"}), ("a", {"temperature": 0})]
+        user = store.name  # an erasure covers the stores of all tests
+        cases = [("a", {}), ("b", {}), ("a", {"user": user}), ("a", {"temperature": 0})]
         for _ in range(2):
             texts = [text_of(create(wrap_openai(client, team=x), **y)) for x, y in cases]
             assert texts == [f"answer {number}" for number in (1, 2, 3, 4)]
-        assert delete_user(store, "ann").values == 1
-        assert text_of(create(wrap_openai(client, team="a"), user="ann")) == "answer 5"
+        assert delete_user(store, user).values == 1
+        assert text_of(create(wrap_openai(client, team="a"), user=user)) == "answer 5"
 
     def test_failed_aborted_and_unsaved_requests_are_not_cached(self, server, plain, cache):
         client = wrap_openai(plain, cache=cache)
