@@ -20,7 +20,7 @@ import numpy as np
 
 from kvorum.client import AsyncNamedValues, MissReason, NamespacePolicy
 from kvorum.client.history import Kind, Outcome, Recorder
-from kvorum.core.errors import ChecksumError, InternalError, KvorumError
+from kvorum.core.errors import ChecksumError, KvorumError
 from kvorum.system.periodic import wait_for_event
 from kvorum.tools.chaos.workloads.clients import ABSENT, ClientFactory, RetryWindow
 from kvorum.tools.files.block_format import BLOCK_TOKENS
@@ -189,9 +189,7 @@ class StrongClient:
             self._tally.failed[f"lookup: {hit.reason.name if hit.reason else None}"] += 1
             await asyncio.sleep(0.05)
             return False
-        view = self._client.use().meta
-        if view is None:
-            raise InternalError("a lookup completed without cluster metadata")
+        view, _ = await self._client.use().begin()  # also while its refreshes fail
         key = view.chain(np.asarray(tokens, dtype=np.uint32)).keys[0]
         begun = self._misses.begin(Kind.GET, f"{key.hex()}/0", invoke_ns=begun_ns)
         self._misses.end(begun, Outcome.OK)
