@@ -53,3 +53,8 @@ def test_the_log_says_how_hits_are_loaded(line, status):
     log = "".join(f"(Worker_TP{rank} pid=7) INFO [worker.py:1] {line}\n" for rank in range(2))
     (found,) = map(log_finding, Ranks.log_lines(SimpleNamespace(log=log)))
     assert (found.status, found.detail) == (status, line)
+
+
+def test_an_engines_orderly_release_of_the_arena_is_no_finding():
+    log = "(EngineCore pid=7) INFO Kvorum unregistered an arena: node=host-0 seconds=0.1\n"
+    assert Ranks.log_lines(SimpleNamespace(log=log)) == []

@@ -26,7 +26,7 @@ _SAVE_S_MAX: Final = 60.0
 _QUIET_S: Final = 0.25
 _STARTED: Final = re.compile(r"Kvorum connector started: .*")
 _LOG_LINE: Final = re.compile(
-    r"(?:Kvorum(?:'s)? (?!connector started|C module|is hashing)"
+    r"(?:Kvorum(?:'s)? (?!connector started|C module|is hashing|unregistered an arena)"
     r"|(?:every )?\w+ bypasses Kvorum|store incomplete).*"
 )
 _UNUSED_METRICS: Final = re.compile(r"^(?:#|\w+_(?:bucket|created)\b).*\n", re.MULTILINE)
