@@ -244,7 +244,7 @@ $(VENV)/engines/%.stamp: tests/engines/requirements/%.txt pyproject.toml | $(BIN
 $(VENV)/engines/lmcache.stamp: tests/engines/requirements/vllm.txt
 
 # The newest supported release of vLLM, with the build of torch for CUDA that it requires.
-$(VENV)/engines/gpu.stamp: NEWEST_VLLM = $(shell sed -n 's/^NEWEST: Final = (\([0-9]*\), \([0-9]*\))$$/\1.\2/p' client/kvorum/client/engines/vllm/releases.py)
+$(VENV)/engines/gpu.stamp: NEWEST_VLLM = $(shell sed -n 's/^NEWEST: Final = (\([0-9]*\), \([0-9]*\))$$/\1.\2/p' client/kvorum/client/engines/vllm/engine/releases.py)
 $(VENV)/engines/gpu.stamp: $(VENV)/engines/%.stamp: pyproject.toml | $(BIN)/python
 	@echo "Installing vLLM $(NEWEST_VLLM) for CUDA into $(VENV)/engines/$*: several GB." >&2
 	@$(call CREATE_VENV,$(VENV)/engines/$*,$(ENGINE_PYTHON))

@@ -28,9 +28,10 @@ from bench.codecs import model_samples, samples_of
 from bench.host.cluster import HOME, Hosts, HostSettings, running
 from kvorum.client import Fingerprint, Hit, KeyExtras
 from kvorum.client.engines.shared.settings import ConnectorSettings
-from kvorum.client.engines.vllm.direct import messages, worker
-from kvorum.client.engines.vllm.messages import Session
-from kvorum.client.engines.vllm.ranks import Position
+from kvorum.client.engines.vllm.engine.ranks import Position
+from kvorum.client.engines.vllm.messages import transfers as messages
+from kvorum.client.engines.vllm.messages.handshake import Session
+from kvorum.client.engines.vllm.worker import worker
 from kvorum.client.lowlevel import access
 from kvorum.core import limits
 from kvorum.tools.text import Table

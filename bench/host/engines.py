@@ -23,15 +23,16 @@ from bench.host.shapes import Shape
 from kvorum.client import ClientSettings, Fingerprint, Hit, KeyExtras
 from kvorum.client.engines.shared.keyed import KeyedStore, keyed_fingerprint
 from kvorum.client.engines.shared.settings import ConnectorSettings
-from kvorum.client.engines.vllm.direct import messages, worker
-from kvorum.client.engines.vllm.messages import Session
-from kvorum.client.engines.vllm.ranks import Position
+from kvorum.client.engines.vllm.engine.ranks import Position
+from kvorum.client.engines.vllm.formats.row_store import Names, Row, RowGroup, RowStore
+from kvorum.client.engines.vllm.messages import transfers as messages
+from kvorum.client.engines.vllm.messages.handshake import Session
 from kvorum.client.engines.vllm.tier.mover import Assignment, Move, MoveKind, Mover
-from kvorum.client.engines.vllm.tier.rows import Names, Row, RowGroup, RowStore
 from kvorum.client.engines.vllm.transfer import crc_tables
 from kvorum.client.engines.vllm.transfer.cpu import CpuPages
 from kvorum.client.engines.vllm.transfer.layout import PageLayout
 from kvorum.client.engines.vllm.transfer.pages import Gathered, PageTable
+from kvorum.client.engines.vllm.worker import worker
 from kvorum.client.lowlevel import access
 from kvorum.client.lowlevel.in_place import Checksums
 from kvorum.core import limits

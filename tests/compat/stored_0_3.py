@@ -11,7 +11,7 @@ from kvorum.client.engines.shared.keyed import KeyedStore, keyed_fingerprint
 from kvorum.client.engines.shared.request_params import RequestParams
 from kvorum.client.engines.shared.request_pins import PinLimits, RequestPins
 from kvorum.client.engines.shared.settings import ConnectorSettings
-from kvorum.client.engines.vllm.tier.rows import Row, RowGroup, RowStore
+from kvorum.client.engines.vllm.formats.row_store import Row, RowGroup, RowStore
 from kvorum.client.prompts.chat.marks import team_salt
 from kvorum.client.prompts.chat.responses import CachedCall
 from kvorum.client.prompts.conversations import _Branch

@@ -13,7 +13,7 @@ import numpy as np
 from kvorum.client import Client, ClientSettings, KeyExtras, NamespacePolicy
 from kvorum.client.engines.shared.keyed import KeyedStore, keyed_fingerprint
 from kvorum.client.engines.shared.settings import ConnectorSettings
-from kvorum.client.engines.vllm.tier.rows import Row, RowGroup, RowStore
+from kvorum.client.engines.vllm.formats.row_store import Row, RowGroup, RowStore
 from kvorum.client.ops.calls import writing_as
 from kvorum.core.audit.ledger import EngineState, FindingState
 from kvorum.core.audit.stamps import Stamp, stamps_of

@@ -10,7 +10,7 @@ import json
 import time
 
 from kvorum.client import Client, NamespacePolicy, prompts
-from kvorum.client.engines.vllm.key_layout import KeyLayout, RowLayout, parse_keys
+from kvorum.client.engines.vllm.formats.key_layout import KeyLayout, RowLayout, parse_keys
 from kvorum.node.control.cluster.state import ClusterState
 from tests.compat import stored_0_2, stored_0_3, stored_0_6
 from tests.compat.stored_0_2 import CENTURY_S, TENANT, TOKEN, administer, prompt_store

@@ -24,7 +24,7 @@ from kvorum.autoscaler import settings as autoscaler_settings
 from kvorum.cli.main import group
 from kvorum.client import AsyncAdmin
 from kvorum.client.engines.shared.request_params import RequestParams
-from kvorum.client.engines.vllm import routes
+from kvorum.client.engines.vllm.formats import choice as routes
 from kvorum.client.monitoring import metrics as client_metrics
 from kvorum.node.config import NodeConfig
 from kvorum.node.control.reporting import catalog

@@ -16,7 +16,7 @@ from pathlib import Path
 
 import torch
 
-from kvorum.client.engines.vllm import releases
+from kvorum.client.engines.vllm.engine import releases
 from kvorum.client.engines.vllm.transfer import gpu, kernel
 
 _READ_ONLY = 8

@@ -14,10 +14,10 @@ import torch
 
 from kvorum.client import Client, KeyExtras
 from kvorum.client.engines.shared.settings import ConnectorSettings
-from kvorum.client.engines.vllm.direct.messages import Load, Save
-from kvorum.client.engines.vllm.direct.worker import Worker
-from kvorum.client.engines.vllm.ranks import Position
+from kvorum.client.engines.vllm.engine.ranks import Position
+from kvorum.client.engines.vllm.messages.transfers import Load, Save
 from kvorum.client.engines.vllm.transfer import arenas, gpu, pinning
+from kvorum.client.engines.vllm.worker.worker import Worker
 from kvorum.client.lowlevel import access
 from kvorum.tools.local.cluster import LocalCluster, LocalSettings
 from kvorum.wire.connections.shared_memory import StagingArea

@@ -133,7 +133,7 @@ def install(counts_path: Path, tokens_per_s: float, step_tokens: int) -> None:
     from vllm import _custom_ops  # noqa: PLC0415  # likewise
     from vllm.v1.worker import cpu_worker  # noqa: PLC0415  # likewise
 
-    from kvorum.client.engines.vllm import finite  # noqa: PLC0415  # likewise
+    from kvorum.client.engines.vllm.model import finite  # noqa: PLC0415  # likewise
 
     checks = PacedChecks(tokens_per_s)
     finite.FiniteCheck.launch = checks.launch

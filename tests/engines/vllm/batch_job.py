@@ -10,9 +10,9 @@ from pathlib import Path
 from vllm import LLM, SamplingParams
 from vllm.config import KVTransferConfig
 
-from kvorum.client.engines.vllm.direct import scheduler
-from kvorum.client.engines.vllm.direct.saves import Saver
-from kvorum.client.engines.vllm.tier.rows import RowStore
+from kvorum.client.engines.vllm import scheduler
+from kvorum.client.engines.vllm.formats.row_store import RowStore
+from kvorum.client.engines.vllm.worker.saves import Saver
 from tests.engines.vllm.models import tokens
 from tests.engines.vllm.server import kvorum_config
 

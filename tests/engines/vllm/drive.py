@@ -27,8 +27,7 @@ from vllm.v1.worker.utils import allocate_kv_cache
 
 from kvorum.cli import LocalCluster, LocalSettings
 from kvorum.client import KeyExtras
-from kvorum.client.engines.shared.keyed import KeyedStore
-from kvorum.client.engines.vllm import releases
+from kvorum.client.engines.vllm.engine import releases
 from kvorum.client.lowlevel.chains import ChainOps
 from kvorum.client.lowlevel.in_place import InPlaceReads
 from tests.engines.vllm import engine_parts
@@ -188,10 +187,7 @@ def check(model, endpoint, kinds):
     prompt = tokens(700, run)
     restored = [serve(prompt), serve(prompt)]
     updated = [serve_updated(prompt), serve_updated(prompt)]
-    with (
-        mock.patch.object(InPlaceReads, "read", engine_parts.fail_load),
-        mock.patch.object(KeyedStore, "get", engine_parts.fail_load),
-    ):
+    with mock.patch.object(InPlaceReads, "read", engine_parts.fail_load):
         failed = serve(prompt)
     shared = [serve(tokens(600, f"{run} system") + tokens(400, f"{run} {at}")) for at in range(3)]
     serve(tokens(600, f"{run} pin") + tokens(400, 1), {"pin_tokens": 600})
@@ -199,25 +195,18 @@ def check(model, endpoint, kinds):
     return restored == updated == [0, 640] and failed == 0 and shared[2] == pinned == 512
 
 
-def check_small_host_cache(model, endpoint, kinds):
-    """A burst hits although few of its prompts fit at once, and a long prompt hits in part."""
-    groups, row_bytes = len(kinds) // kinds.count("full"), kinds.count("full") * (32 << 10)
-    window_rows = (groups - 1) * (2 if "chunk" in kinds else 1)
-    # Before 0.35, vLLM copies all of a step's rows or none: here 15 of attention and two windows.
-    cache_bytes = (15 + 2 * window_rows) * row_bytes
+def check_burst(model, endpoint, kinds):
+    """Prompts that arrive together all hit, and so does one of the model's whole length."""
     run = secrets.token_hex()
     prompts, long = [tokens(700, f"{run} {at}") for at in range(BURST)], tokens(2000, run)
     cached = []
     for batches in ([[prompt] for prompt in prompts], [prompts]):
-        engine = Engine(model, endpoint, kinds, cpu_bytes_to_use=cache_bytes)
-        side = engine.scheduler.connector._scheduler
-        side.load_policy.break_even.observe_prefill(640, 60.0)  # stamps take no time
-        side.auditor.is_enabled = False  # it could shorten the last hit
-        capacity = side.capacity_tokens
+        engine = Engine(model, endpoint, kinds, break_even=False)
+        engine.scheduler.connector._scheduler.auditor.is_enabled = False  # it could shorten a hit
         cached.append([count for batch in [*batches, [long]] for count in engine.collect(batch)])
         engine.close()
-    sys.stderr.write(f"cached tokens with groups={groups} longest_hit={capacity}: {cached}\n")
-    return capacity < 1920 and cached == [[0] * (BURST + 1), [640] * BURST + [capacity]]
+    sys.stderr.write(f"cached tokens of a burst: {cached}\n")
+    return cached == [[0] * (BURST + 1), [640] * BURST + [1920]]
 
 
 def check_packs(model, endpoint):
@@ -228,9 +217,8 @@ def check_packs(model, endpoint):
         side = engine.scheduler.connector._scheduler
         side.load_policy.break_even.observe_prefill(640, 60.0)  # stamps take no time
         cached += engine.collect([prompt[:length]])
-        found = side._rows.find(prompt[:length], KeyExtras())
+        found = side.finder.find(prompt[:length], KeyExtras())
         is_packed &= [*map(found.packed, found.leading)] == [length // BLOCK * 8]
-        is_packed &= side._host.available() == side._host.slots
         engine.close()
     sys.stderr.write(f"cached tokens with packs: {cached}\n")
     return is_packed and cached == [0, 688, 704, 992, 1488]
@@ -249,7 +237,7 @@ def check_pinned_packs(model, endpoint):
 
 def check_audit_of_packs(model, endpoint):
     """An audit that starts inside a pack compares it, and names it if it differs."""
-    with mock.patch("kvorum.client.engines.vllm.tier.audit._PROMPTS_PER_START", 1):
+    with mock.patch("kvorum.client.engines.vllm.formats.row_audit._PROMPTS_PER_START", 1):
         return check_audit(model, endpoint, ["window", "full"], SmallPageEngine, 700, start=560)
 
 
@@ -340,7 +328,7 @@ def main():
         result[run.__name__.removeprefix("check_")] = run(model, endpoint)
     result["events"] = check_events(model)
     for name, kinds in MODELS.items():
-        result[f"burst_{name}"] = check_small_host_cache(model, endpoint, kinds)
+        result[f"burst_{name}"] = check_burst(model, endpoint, kinds)
     sys.stdout.write(f"\n{json.dumps({'version': vllm.__version__} | result)}\n")
 
 

@@ -120,11 +120,13 @@ def fail_load(*_, **__):
 
 def step_output(connector, finished_ids, sampled):
     """Return a worker's output of a step. `sampled` has the new tokens of each request."""
+    results = connector.get_transfer_results(finished_ids)
     fields = {
         "req_ids": list(sampled),
         "sampled_token_ids": list(sampled.values()),
         "kv_connector_output": outputs.KVConnectorOutput(
-            finished_recving=connector.get_transfer_results(finished_ids).finished_recving,
+            finished_recving=results.finished_recving,
+            failed_recving=results.failed_recving,
             invalid_block_ids=connector.get_block_ids_with_load_errors(),
             kv_connector_worker_meta=connector.build_connector_worker_meta(),
         ),

@@ -18,7 +18,7 @@ from typing import NamedTuple
 from kvorum.client import KeyExtras
 from kvorum.client.engines.shared.keyed import KeyedStore, Value
 from kvorum.client.engines.shared.settings import ConnectorSettings
-from kvorum.client.engines.vllm.tier.rows import RowGroup, RowStore
+from kvorum.client.engines.vllm.formats.row_store import RowGroup, RowStore
 from kvorum.tools.bench.certificates import Certificates
 from kvorum.tools.local.cluster import LocalCluster, LocalSettings
 from tests import failure_report, machine_lock

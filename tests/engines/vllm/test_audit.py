@@ -17,7 +17,7 @@ import vllm
 from kvorum.client import Client
 from kvorum.client.engines.shared.audit import sampler
 from kvorum.client.engines.shared.keyed import KeyedStore
-from kvorum.client.engines.vllm.auditor import Auditor
+from kvorum.client.engines.vllm.planning.auditor import Auditor
 from kvorum.client.engines.vllm.request_state import RequestState
 from kvorum.client.engines.vllm.tier import audit as tier_audit
 from kvorum.client.lowlevel.audit_calls import AuditCalls

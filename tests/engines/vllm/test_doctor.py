@@ -21,7 +21,7 @@ from kvorum.cli.main import run
 from kvorum.client import KeyExtras
 from kvorum.client.engines.shared.keyed import KeyedStore, Value
 from kvorum.client.engines.shared.settings import ConnectorSettings
-from kvorum.client.engines.vllm.tier.rows import RowGroup, RowStore
+from kvorum.client.engines.vllm.formats.row_store import RowGroup, RowStore
 from kvorum.tools.doctor.vllm_check import NAMESPACE_PREFIX, prompt
 from kvorum.tools.local.cluster import LocalCluster, LocalSettings
 from tests.engines.vllm.models import FAMILIES, save_family

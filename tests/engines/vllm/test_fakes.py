@@ -11,11 +11,11 @@ import pytest
 from vllm.distributed.kv_transfer.kv_connector.v1 import base
 from vllm.lora.request import LoRARequest
 
-from kvorum.client.engines.vllm import messages
-from kvorum.client.engines.vllm.direct.messages import Results, Transfers
-from kvorum.client.engines.vllm.interfaces import Request
+from kvorum.client.engines.vllm.engine.interfaces import Request
+from kvorum.client.engines.vllm.engine.releases import skips_loads
+from kvorum.client.engines.vllm.messages import handshake as messages
+from kvorum.client.engines.vllm.messages.transfers import Results, Transfers
 from kvorum.client.engines.vllm.provenance.origins import salt_hashes
-from kvorum.client.engines.vllm.releases import skips_loads
 from tests.engines.vllm.contract import Fakes, Originals
 from tests.engines.vllm.models import save_model, tokens
 from tests.integration.vllm import fakes

@@ -6,8 +6,8 @@ import pytest
 import torch
 from vllm.v1.kv_cache_layout import KVCacheLayout
 
-from kvorum.client.engines.vllm import finite
-from kvorum.client.engines.vllm.finite import FiniteCheck, float_views
+from kvorum.client.engines.vllm.model import finite
+from kvorum.client.engines.vllm.model.finite import FiniteCheck, float_views
 from tests.engines.vllm.test_pages import MODELS, PAGES, extensible_layers, random_layers
 
 pytestmark = pytest.mark.smoke

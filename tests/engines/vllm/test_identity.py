@@ -17,7 +17,8 @@ from vllm.platforms import current_platform
 from vllm.v1.core.block_pool import BlockPool
 
 from kvorum.client.engines.shared.settings import ConnectorSettings
-from kvorum.client.engines.vllm import identity, page_formats, releases, weights
+from kvorum.client.engines.vllm.engine import releases
+from kvorum.client.engines.vllm.model import identity, page_formats, weights
 from kvorum.core.errors import FingerprintError, InvalidArgumentError
 from kvorum.wire.connections.endpoints import boot_id
 from tests.engines.vllm.engine import start

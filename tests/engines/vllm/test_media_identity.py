@@ -16,7 +16,7 @@ from vllm.multimodal.inputs import (
     PlaceholderRange,
 )
 
-from kvorum.client.engines.vllm import identity
+from kvorum.client.engines.vllm.model import identity
 from kvorum.client.engines.vllm.provenance.origins import UNKNOWN
 from kvorum.client.engines.vllm.provenance.request_keys import request_keys
 

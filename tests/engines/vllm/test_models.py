@@ -15,8 +15,8 @@ from vllm.lora.request import LoRARequest
 from vllm.model_executor.models.config import MODELS_CONFIG_MAP, VerifyAndUpdateConfig
 
 from kvorum.client.engines.shared import settings
-from kvorum.client.engines.vllm import routes
-from kvorum.client.engines.vllm.identity import block_tokens_of
+from kvorum.client.engines.vllm.formats import choice as routes
+from kvorum.client.engines.vllm.model.identity import block_tokens_of
 from kvorum.core.errors import (
     FingerprintError,
     InvalidArgumentError,

@@ -2,7 +2,7 @@
 
 import pytest
 
-from kvorum.client.engines.vllm.loaded_weights import changed_code
+from kvorum.client.engines.vllm.model.loaded_weights import changed_code
 from tests.engines.vllm.engine import start
 from tests.engines.vllm.models import save_family, tokens
 

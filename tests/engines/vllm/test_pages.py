@@ -22,7 +22,7 @@ from vllm.v1.kv_cache_layout import KVCacheLayout
 
 from kvorum.client.buffers.deferred import BufferTooSmallError
 from kvorum.client.engines.shared.floats import FORMATS
-from kvorum.client.engines.vllm.finite import FiniteCheck
+from kvorum.client.engines.vllm.model.finite import FiniteCheck
 from kvorum.client.engines.vllm.transfer.buffers import HostBuffer
 from kvorum.client.engines.vllm.transfer.cpu import CpuPages
 from kvorum.client.engines.vllm.transfer.layout import PageLayout

@@ -10,8 +10,8 @@ import torch
 from vllm.config.quantization import QuantizationConfigArgs
 
 from kvorum.client.engines.shared.floats import has_non_finite
-from kvorum.client.engines.vllm import releases
-from kvorum.client.engines.vllm.precision import arithmetic_bits, audited_layers
+from kvorum.client.engines.vllm.engine import releases
+from kvorum.client.engines.vllm.model.precision import arithmetic_bits, audited_layers
 
 
 def config_of(method=None, checkpoint=None, *, online=None, text=None, layers=None, **cache):

@@ -17,7 +17,7 @@ from vllm.model_executor.parameter import SharedWeightParameter
 
 from kvorum.client import KeyExtras, prompts
 from kvorum.client.engines.shared import model_files
-from kvorum.client.engines.vllm import loaded_weights
+from kvorum.client.engines.vllm.model import loaded_weights
 from kvorum.client.engines.vllm.provenance import adapter_files
 from kvorum.client.engines.vllm.request_state import Phase
 from tests.engines.vllm.engine import metric, sampling, start

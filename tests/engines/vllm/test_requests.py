@@ -8,8 +8,8 @@ import numpy as np
 import pytest
 from vllm.distributed.kv_transfer import get_kv_transfer_group
 
-from kvorum.client.engines.vllm.direct import scheduler
-from kvorum.client.engines.vllm.direct.messages import Save
+from kvorum.client.engines.vllm import scheduler
+from kvorum.client.engines.vllm.messages.transfers import Save
 from kvorum.client.engines.vllm.planning import lookups
 from kvorum.client.engines.vllm.transfer.buffers import HostBuffer
 from kvorum.client.ops.calls import writing_as

@@ -9,10 +9,10 @@ import pytest
 from kvorum.client import KeyExtras
 from kvorum.client.engines.shared import keyed
 from kvorum.client.engines.shared.keyed import KeyedStore
-from kvorum.client.engines.vllm import routes
+from kvorum.client.engines.vllm.formats import choice as routes
+from kvorum.client.engines.vllm.formats.row_store import Row
 from kvorum.client.engines.vllm.planning.deletions import Deletions
 from kvorum.client.engines.vllm.tier import scheduler
-from kvorum.client.engines.vllm.tier.rows import Row
 from kvorum.core.errors import InvalidArgumentError
 from tests.engines.vllm.engine import FixedFetchTime, intercept, metric, sampling, start, unloaded
 from tests.engines.vllm.models import FAMILIES, save_family, save_model, tokens

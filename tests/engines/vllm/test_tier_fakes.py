@@ -146,7 +146,7 @@ def test_the_rows_that_the_scheduler_is_to_load_and_save(cluster, tmp_path, monk
     for group in ("_TP", "_PP"):
         monkeypatch.setattr(parallel_state, group, engine_parts.process_group())
     # These would add rows for an audit to some prompts.
-    monkeypatch.setattr("kvorum.client.engines.vllm.tier.audit._PROMPTS_PER_START", 1 << 40)
+    monkeypatch.setattr("kvorum.client.engines.vllm.formats.row_audit._PROMPTS_PER_START", 1 << 40)
     model, endpoint = str(save_model(tmp_path)), cluster.endpoints[0]
     options = {"step_tokens": 200, "break_even": False}
     real = drive.SmallPageEngine(

@@ -14,8 +14,9 @@ from vllm.v1.engine.core import EngineCore
 
 from kvorum.client import Client, prompts
 from kvorum.client.engines.shared.settings import ConnectorSettings
-from kvorum.client.engines.vllm import loaded_weights, weight_updates
-from kvorum.client.engines.vllm.direct.worker import Worker
+from kvorum.client.engines.vllm.model import loaded_weights
+from kvorum.client.engines.vllm.provenance import weight_updates
+from kvorum.client.engines.vllm.worker.worker import Worker
 from kvorum.core.errors import QuotaError
 from tests.engines.vllm.engine import intercept, sampling, start
 from tests.engines.vllm.families import TinyServer

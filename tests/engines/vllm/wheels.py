@@ -16,7 +16,7 @@ import tempfile
 import zipfile
 from pathlib import Path
 
-from kvorum.client.engines.vllm import releases
+from kvorum.client.engines.vllm.engine import releases
 from kvorum.tools.local.cluster import LocalCluster, LocalSettings
 from tests import failure_report, machine_lock
 from tests.engines.environments import ROOT

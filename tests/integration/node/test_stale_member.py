@@ -24,7 +24,7 @@ from kvorum.client import (
     NamespacePolicy,
 )
 from kvorum.client.engines.shared.settings import ConnectorSettings
-from kvorum.client.engines.vllm.identity import stored_fingerprints
+from kvorum.client.engines.vllm.model.identity import stored_fingerprints
 from kvorum.client.prompts import PromptStore, delete_user
 from kvorum.core.errors import NamespaceNotFoundError, UnavailableError
 from kvorum.core.keys import named_slot

@@ -18,19 +18,19 @@ import numpy as np
 
 from kvorum.client import Fingerprint
 from kvorum.client.engines.shared.model_code import ModelCode
-from kvorum.client.engines.vllm import routes
-from kvorum.client.engines.vllm.auditor import Auditor
-from kvorum.client.engines.vllm.direct.scheduler import Scheduler
-from kvorum.client.engines.vllm.direct.step_calls import StepCalls
-from kvorum.client.engines.vllm.direct.worker import Worker
-from kvorum.client.engines.vllm.identity import block_tokens_of
-from kvorum.client.engines.vllm.messages import Session
+from kvorum.client.engines.vllm.engine.ranks import Position
+from kvorum.client.engines.vllm.formats import choice as routes
+from kvorum.client.engines.vllm.messages.handshake import Session
+from kvorum.client.engines.vllm.model.identity import block_tokens_of
+from kvorum.client.engines.vllm.planning.auditor import Auditor
 from kvorum.client.engines.vllm.planning.planner import EngineContext
 from kvorum.client.engines.vllm.provenance import adapter_files
 from kvorum.client.engines.vllm.provenance.request_keys import RequestKeys
-from kvorum.client.engines.vllm.ranks import Position
+from kvorum.client.engines.vllm.provenance.weight_updates import Probes, WeightMonitor
+from kvorum.client.engines.vllm.scheduler import Scheduler
+from kvorum.client.engines.vllm.step_calls import StepCalls
 from kvorum.client.engines.vllm.waiting.idle import IdleWait
-from kvorum.client.engines.vllm.weight_updates import Probes, WeightMonitor
+from kvorum.client.engines.vllm.worker.worker import Worker
 from tests.integration.support.settling import eventually
 from tests.integration.vllm.fake_scheduler import FakeScheduler, StepOutput
 from tests.integration.vllm.fakes import PAGE_TOKENS, FakeRequest, Status, fake_config

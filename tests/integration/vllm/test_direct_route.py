@@ -19,10 +19,11 @@ import pytest
 from kvorum.client import Client, Hit, KeyExtras
 from kvorum.client.buffers.shm import PartLocations
 from kvorum.client.engines.shared.audit import link
-from kvorum.client.engines.vllm.direct import loads, scheduler, shared_windows, worker
-from kvorum.client.engines.vllm.direct.messages import Load, part_of
+from kvorum.client.engines.vllm import scheduler
+from kvorum.client.engines.vllm.messages.transfers import Load, part_of
 from kvorum.client.engines.vllm.planning import lookups, policies
 from kvorum.client.engines.vllm.waiting import idle, prefetch
+from kvorum.client.engines.vllm.worker import loads, shared_windows, worker
 from kvorum.client.lowlevel import in_place
 from kvorum.client.lowlevel.chains import ChainOps
 from kvorum.client.lowlevel.in_place import InPlaceReads

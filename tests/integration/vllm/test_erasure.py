@@ -14,8 +14,8 @@ from kvorum.client.api.named import AsyncNamedValues
 from kvorum.client.engines.shared.request_owners import RequestOwners
 from kvorum.client.engines.shared.request_params import RequestParams
 from kvorum.client.engines.vllm.events import host_index
+from kvorum.client.engines.vllm.formats.row_store import Row, RowStore
 from kvorum.client.engines.vllm.planning import conversations
-from kvorum.client.engines.vllm.tier.rows import Row, RowStore
 from kvorum.client.lowlevel.chains import ChainOps
 from kvorum.client.types.metadata import ClusterMetadata
 from kvorum.core.errors import ArenaFullError, UnavailableError

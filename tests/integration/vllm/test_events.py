@@ -6,8 +6,8 @@ from unittest import mock
 import pytest
 
 from kvorum.client import KeyExtras
-from kvorum.client.engines.vllm.auditor import Auditor
 from kvorum.client.engines.vllm.events import host_index
+from kvorum.client.engines.vllm.planning.auditor import Auditor
 from tests.integration.support.prompts import delete_tail
 from tests.integration.vllm.fake_events import BlockStored
 from tests.integration.vllm.fakes import lora

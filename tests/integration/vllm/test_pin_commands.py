@@ -12,7 +12,7 @@ import pytest
 
 from kvorum.cli.main import run
 from kvorum.client import AsyncAdmin, KeyExtras
-from kvorum.client.engines.vllm.key_layout import describe_keys
+from kvorum.client.engines.vllm.formats.key_layout import describe_keys
 from kvorum.client.engines.vllm.provenance.request_keys import key_extras
 from kvorum.client.lowlevel.chains import ChainOps
 from kvorum.core.errors import InvalidArgumentError

@@ -6,7 +6,7 @@ import secrets
 import pytest
 
 from kvorum.client.engines.shared.settings import ConnectorSettings
-from kvorum.client.engines.vllm import identity
+from kvorum.client.engines.vllm.model import identity
 from tests.integration.support.settling import eventually
 from tests.integration.vllm.direct_engine import Engine, tokens
 

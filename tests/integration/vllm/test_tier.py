@@ -14,9 +14,10 @@ from kvorum.client import Client
 from kvorum.client.engines.shared import keyed
 from kvorum.client.engines.shared.keyed import KeyedStore, Value
 from kvorum.client.engines.shared.settings import process_metrics
+from kvorum.client.engines.vllm.formats import row_audit as audit
+from kvorum.client.engines.vllm.formats.row_store import Row
 from kvorum.client.engines.vllm.planning import lookups
-from kvorum.client.engines.vllm.tier import audit, mover
-from kvorum.client.engines.vllm.tier.rows import Row
+from kvorum.client.engines.vllm.tier import mover
 from kvorum.client.engines.vllm.tier.scheduler import TierScheduler
 from kvorum.client.engines.vllm.waiting import idle
 from kvorum.client.transport.bulk.get import BulkGet

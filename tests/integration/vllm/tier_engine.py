@@ -20,9 +20,12 @@ from kvorum.client.engines.shared.audit.sampler import AuditMode
 from kvorum.client.engines.shared.floats import FORMATS
 from kvorum.client.engines.shared.keyed import KeyedStore, keyed_fingerprint
 from kvorum.client.engines.shared.shared_files import SharedFiles
-from kvorum.client.engines.vllm import releases
-from kvorum.client.engines.vllm.auditor import Auditor
+from kvorum.client.engines.vllm.engine import releases
 from kvorum.client.engines.vllm.events.host_pages import HostPages
+from kvorum.client.engines.vllm.formats.choice import Options
+from kvorum.client.engines.vllm.formats.row_audit import AuditedGroups
+from kvorum.client.engines.vllm.formats.row_store import RowGroup, RowStore
+from kvorum.client.engines.vllm.planning.auditor import Auditor
 from kvorum.client.engines.vllm.planning.planner import EngineContext
 from kvorum.client.engines.vllm.provenance.adapter_files import Adapter
 from kvorum.client.engines.vllm.provenance.adapters import AdapterMonitor
@@ -30,11 +33,8 @@ from kvorum.client.engines.vllm.provenance.foreign_pages import ForeignPages
 from kvorum.client.engines.vllm.provenance.request_keys import RequestKeys
 from kvorum.client.engines.vllm.provenance.tracker import Provenance
 from kvorum.client.engines.vllm.provenance.transfer_params import params_for_offload
-from kvorum.client.engines.vllm.routes import Options
-from kvorum.client.engines.vllm.tier.audit import AuditedGroups
 from kvorum.client.engines.vllm.tier.hooks import SchedulerHooks
 from kvorum.client.engines.vllm.tier.mover import Assignment, Mover
-from kvorum.client.engines.vllm.tier.rows import RowGroup, RowStore
 from kvorum.client.engines.vllm.tier.scheduler import TierScheduler
 from kvorum.client.engines.vllm.tier.shares import Share
 from kvorum.client.engines.vllm.tier.worker_movers import ShareWorker, WorkerMovers

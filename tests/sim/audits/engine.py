@@ -12,9 +12,9 @@ from typing import NamedTuple
 from kvorum.client import KeyExtras
 from kvorum.client.engines.shared.audit.hit_blocks import HitBlocks
 from kvorum.client.engines.shared.audit.sampler import AuditMode
+from kvorum.client.engines.vllm.formats.row_audit import AuditedGroups, TierAudit
+from kvorum.client.engines.vllm.formats.row_store import Row, RowGroup, RowStore, Run
 from kvorum.client.engines.vllm.request_state import LoadPhase, Lookup, RequestState
-from kvorum.client.engines.vllm.tier.audit import AuditedGroups, TierAudit
-from kvorum.client.engines.vllm.tier.rows import Row, RowGroup, RowStore, Run
 from tests.sim.audits.cluster import RIGHT, SEGMENT_TOKENS, HostStore, Link, tag_after
 
 FULL, SPARSE = 0, 1

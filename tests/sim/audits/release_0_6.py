@@ -10,7 +10,7 @@ from unittest import mock
 import numpy as np
 
 from kvorum.client.engines.shared.audit.hit_blocks import HitBlocks
-from kvorum.client.engines.vllm.auditor import Auditor, Screening
+from kvorum.client.engines.vllm.planning.auditor import Auditor, Screening
 from kvorum.core.audit import rules
 from kvorum.core.audit.ledger import EngineState, FindingState
 

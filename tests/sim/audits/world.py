@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from types import SimpleNamespace
 from unittest import mock
 
-from kvorum.client.engines.vllm import auditor
+from kvorum.client.engines.vllm.planning import auditor
 from tests.sim.audits.cluster import Cluster
 from tests.sim.audits.engine import LAYOUTS, Engine
 from tests.sim.audits.release_0_6 import released_rules

@@ -138,14 +138,6 @@ class PartLocations(NamedTuple):
         size = self.parts * PART_PLACE.size
         return self._replace(packed=self.packed[first * size : end * size])
 
-    @classmethod
-    def join(cls, runs: Sequence[Self]) -> Self | None:
-        """Return those of the blocks of all `runs`; None unless they are of one incarnation."""
-        if len({(run.node, run.incarnation, run.parts) for run in runs}) != 1:
-            return None
-        until_s = min(run.until_s for run in runs)
-        return runs[0]._replace(until_s=until_s, packed=b"".join(run.packed for run in runs))
-
     def of_part(self, shared: SharedMemory | None, part: int) -> ShmLocations | None:
         """Return one part's locations in this process's mapping of the node, if they apply."""
         if shared is None or shared.incarnation != self.incarnation:

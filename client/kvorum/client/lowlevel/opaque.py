@@ -1,24 +1,20 @@
 """Looks up, fetches, stores and deletes blocks that are named by `OpaqueKeys`.
 
 These calls run on the same drivers as those for prompts, but a missing block does not end a batch,
-and a fetch needs no lookup: it reads whichever group each block's nearest replica has. If a lookup
-has returned the blocks' offsets in shared memory, their fetch needs no request either.
+and a fetch needs no lookup: it reads whichever group each block's nearest replica has.
 """
 
 from __future__ import annotations
 
 import math
-import threading
 import time
-from collections import OrderedDict, defaultdict
+from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Sequence
-from dataclasses import replace
 from typing import Final, NamedTuple
 
 from kvorum.client.api.sync import Client
 from kvorum.client.buffers.destinations import ScatterDestination
-from kvorum.client.buffers.shm import PartLocations
-from kvorum.client.buffers.sources import BufferSource
+from kvorum.client.buffers.sources import BufferSource, Source
 from kvorum.client.ops.blocking.fetch import BlockingFetches
 from kvorum.client.ops.calls import FetchCall, LookupCall, StoreCall, require_writer
 from kvorum.client.types.metadata import ClusterMetadata
@@ -33,8 +29,6 @@ _ANY_GROUP: Final = 0
 _PIPELINED_BYTES_MAX: Final = 16 << 20
 """A larger fetch is faster in parallel transfer threads."""
 _PIPELINED_NODES_MAX: Final = 16
-_LOCATIONS_MAX: Final = 16_384
-"""Blocks whose offsets are kept for a fetch: about two million tokens."""
 _NEW: Final = tuple.__new__  # skips the NamedTuple constructor
 
 
@@ -63,54 +57,64 @@ class OpaqueOps:
         self._client = client
         self._driver = client.core.operations
         self._fetches = BlockingFetches(self._driver)
-        self._locations = _RecentLocations()
 
     def lookup(
         self, names: Sequence[bytes], tokens: int, lease_s: float
     ) -> list[LocatedBlock | None]:
-        """Lease blocks and return each; None if it is missing.
+        """Lease any number of blocks and return each; None if it is missing.
 
         The default budget grows with `tokens`. Without any, it is the longest.
         """
         budget_s = self._driver.planner.settings.lookup_budget_s
         if budget_s is None and not tokens:
             budget_s = limits.LOOKUP_BUDGET_S_CAP
-        keys = OpaqueKeys(names, tokens)
-        call = LookupCall(keys, len(names), budget_s, lease_s, budget_is_default=True)
         found: list[LocatedBlock | None] = [None] * len(names)
-        for block in self._client.run_lookup(call).blocks:
-            found[block.index] = block
+        for first in range(0, len(names), limits.BATCH_ITEMS_MAX):
+            batch = names[first : first + limits.BATCH_ITEMS_MAX]
+            keys = OpaqueKeys(batch, tokens * len(batch) // len(names))
+            call = LookupCall(keys, len(batch), budget_s, lease_s, budget_is_default=True)
+            for block in self._client.run_lookup(call).blocks:
+                found[first + block.index] = block
         return found
 
     def lookup_prefix(self, names: Sequence[bytes], tokens: int, budget_s: float | None) -> Hit:
-        """Lease and return the leading blocks of a prompt that are present."""
-        keys = OpaqueKeys(names, tokens, independent=False)
+        """Lease and return the leading blocks of a prompt, up to `limits.LOOKUP_BLOCKS_MAX`."""
+        keys = OpaqueKeys(names[: limits.LOOKUP_BLOCKS_MAX], tokens, independent=False)
         budget_s = budget_s or self._driver.planner.settings.lookup_budget_s
         call = LookupCall(
-            keys, len(names), budget_s, limits.LEASE_S_DEFAULT, budget_is_default=True
+            keys, len(keys.names), budget_s, limits.LEASE_S_DEFAULT, budget_is_default=True
         )
-        hit = self._client.run_lookup(call)
-        if isinstance(hit.located, PartLocations):
-            self._locations.add(names[: len(hit.blocks)], hit.located)
-        return hit
+        return self._client.run_lookup(call)
 
-    def store(
-        self, blocks: Sequence[OpaqueBlock], tokens: int, after: Sequence[bytes] | None = None
+    def store(self, blocks: Sequence[OpaqueBlock], tokens: int) -> Collection[int]:
+        """Store or replace blocks; return the positions of those that were accepted."""
+        names, runs, sizes = zip(*blocks, strict=True)
+        deadline = time.monotonic() + self._client.core.preparation.store_deadline_s(sum(sizes))
+        source = BufferSource(list(zip(sizes)), runs)
+        return self.store_source(names, source, tokens, None, deadline=deadline, overwrite=True)
+
+    def store_source(  # keyword-only
+        self,
+        names: Sequence[bytes],
+        source: Source,
+        tokens: int,
+        after: Sequence[bytes] | None,
+        *,
+        deadline: float,
+        overwrite: bool,
     ) -> Collection[int]:
-        """Store or replace blocks; return the positions of those that were accepted.
+        """Like `store`, for the blocks of any source and until a monotonic time.
 
         With `after`, they continue the prompt whose earlier blocks have these names.
         """
-        names, runs, sizes = zip(*blocks, strict=True)
         first = len(after or ())
-        deadline = time.monotonic() + self._client.core.preparation.store_deadline_s(sum(sizes))
         call = StoreCall(
             OpaqueKeys([*(after or ()), *names], tokens, independent=after is None),
-            BufferSource(list(zip(sizes)), runs),
+            source,
             first_block=first,
-            blocks=first + len(blocks),
+            blocks=first + len(names),
             writer=require_writer(None, self._client.fingerprint),
-            overwrite=True,
+            overwrite=overwrite,
             deadline=deadline,
         )
         results = self._client.run_store(call).blocks
@@ -149,70 +153,17 @@ class OpaqueOps:
         deadline = time.monotonic() + client.core.preparation.fetch_deadline_s(sum(sizes))
         deadline = min(deadline, until_s)
         call = FetchCall(hit, ScatterDestination(runs, sizes), None, deadline, independent=True)
-        if outcome := self._copy_located(call, blocks):
-            return self._driver.record_fetch(call, outcome).positions
         if is_small and len(by_node) <= _PIPELINED_NODES_MAX:
             call.partial = _PipelinedFetch(self._fetches, call, blocks, by_node.values()).run()
             if call.partial.reason is None:
                 return self._driver.record_fetch(call, call.partial).positions
         return client.run(client.core.finish_fetch(call)).positions
 
-    def _copy_located(self, call: FetchCall, blocks: Sequence[OpaqueBlock]) -> FetchOutcome | None:
-        """Copy all blocks from the offsets of their lookups; None if a request is needed."""
-        if not (locations := self._locations.take([block.name for block in blocks])):
-            return None
-        by_size = defaultdict[int, list[int]](list)  # one copy takes blocks of one size
-        for at, block in enumerate(blocks):
-            by_size[block.size].append(at)
-        outcomes = []
-        for positions in by_size.values():
-            located = PartLocations.join([locations[at] for at in positions])
-            outcome = self._fetches.copy_located(_part_of(call, blocks, positions, located))
-            if outcome is None:
-                return None
-            outcomes.append(outcome)
-        size = sum(block.size for block in blocks)
-        return replace(
-            outcomes[0],
-            blocks=len(blocks),
-            received=frozenset(range(len(blocks))),
-            bytes_by_zone=dict.fromkeys(outcomes[0].bytes_by_zone, size),
-            bytes_by_transport=dict.fromkeys(outcomes[0].bytes_by_transport, size),
-        )
 
-
-class _RecentLocations:
-    """The offsets of the blocks that were last looked up, by name. Thread-safe."""
-
-    def __init__(self) -> None:
-        self._lock = threading.Lock()
-        self._by_name = OrderedDict[bytes, PartLocations]()
-
-    def add(self, names: Sequence[bytes], located: PartLocations) -> None:
-        """Keep the offsets of the leading `names`."""
-        with self._lock:
-            for at, name in enumerate(names[: located.blocks]):
-                self._by_name[name] = located.of_blocks(at, at + 1)
-                self._by_name.move_to_end(name)
-            while len(self._by_name) > _LOCATIONS_MAX:
-                self._by_name.popitem(last=False)
-
-    def take(self, names: Sequence[bytes]) -> list[PartLocations]:
-        """Remove the offsets of some blocks, and return them if all are known."""
-        with self._lock:
-            found = [located for name in names if (located := self._by_name.pop(name, None))]
-        return found if len(found) == len(names) else []
-
-
-def _part_of(
-    call: FetchCall,
-    blocks: Sequence[OpaqueBlock],
-    positions: Sequence[int],
-    located: PartLocations | None = None,
-) -> FetchCall:
+def _part_of(call: FetchCall, blocks: Sequence[OpaqueBlock], positions: Sequence[int]) -> FetchCall:
     """Return a call for some of the `blocks` of another."""
     _, runs, sizes = zip(*[blocks[at] for at in positions], strict=True)
-    hit = Hit(0, tuple([call.hit.blocks[at] for at in positions]), located=located)
+    hit = Hit(0, tuple([call.hit.blocks[at] for at in positions]))
     return FetchCall(hit, ScatterDestination(runs, sizes), None, call.deadline)
 
 

@@ -75,7 +75,6 @@ class Unloaded(StrEnum):
     AUDIT = "audit"
     BREAK_EVEN = "break_even"
     DISPUTED = "disputed"
-    HOST_CACHE = "host_cache"
     LOAD_FAILED = "load_failed"
     LOOKUP_LATE = "lookup_late"
     NO_STATE = "no_state"

@@ -50,7 +50,7 @@ from kvorum.core.validation import check_integer, check_name
 _ENDPOINTS_MAX: Final = 64
 _SECONDS_MAX: Final = 3_600.0
 _THREAD_WRITER: Final[ContextVar[str | None]] = ContextVar("writer", default=None)
-_SINGLE_WRITER: Final = "single"
+SINGLE_WRITER: Final = "single"
 _WRITER: Final = f"1 to {limits.NAME_CHARS_MAX} characters, equal for all ranks of one engine"
 _NUMBERS: Final = (float, int)
 _LINEARIZABLE: Final = Consistency.LINEARIZABLE
@@ -264,7 +264,7 @@ def require_writer(writer: str | None, fingerprint: Fingerprint) -> str:
             field="writer",
             limit=_WRITER,
         )
-    return writer or _SINGLE_WRITER
+    return writer or SINGLE_WRITER
 
 
 def check_seconds(

@@ -3,7 +3,7 @@
 import pytest
 
 from kvorum.client.engines import vllm as package
-from kvorum.client.engines.vllm import releases
+from kvorum.client.engines.vllm.engine import releases
 from kvorum.core.errors import InvalidArgumentError
 
 

@@ -7,10 +7,8 @@ from dataclasses import dataclass, replace
 
 from kvorum.client import Client, KeyExtras
 from kvorum.client.api.explain import Explanation, explain
-from kvorum.client.engines.shared.keyed import KeyedStore
-from kvorum.client.engines.vllm.key_layout import RowLayout, parse_keys
+from kvorum.client.engines.vllm.formats.key_layout import parse_keys
 from kvorum.client.engines.vllm.provenance.request_keys import key_extras
-from kvorum.client.engines.vllm.tier.rows import RowGroup, RowStore, billed_keys, row_names
 from kvorum.client.lowlevel import access
 from kvorum.client.lowlevel.chains import ChainOps
 from kvorum.client.lowlevel.opaque import OpaqueOps
@@ -51,7 +49,7 @@ class KeyScheme:
     Attributes:
         is_vllm: whether the namespace is that of vLLM's connector.
         extras: what the engines hash besides the tokens.
-        rows: the layout of the tier route; None for any other.
+        rows: their layout, if the engines store rows.
 
     Raises:
         UnsupportedError: the keys do not follow from the tokens in a known way.
@@ -85,15 +83,15 @@ class KeyScheme:
         """Return what stands for a prefix in the hot pool: its tokens, or its rows."""
         if self.rows is None:
             return prefix
-        groups = _groups(self.rows)
-        return billed_keys(groups, row_names(groups, self.rows.lookahead, prefix, self.extras))
+        grid = self.rows.grid()
+        return grid.billed_keys(grid.names(prefix, self.extras))
 
 
 class PromptKeys:
     """The block keys of a `KeyScheme`, in the namespace of `client`, which stays the caller's.
 
     Attributes:
-        has_rows: whether its engines take the tier route.
+        has_rows: whether its engines store rows.
         step_tokens: a hit ends at a multiple of this.
     """
 
@@ -101,23 +99,29 @@ class PromptKeys:
         self.client = client
         self.chains = ChainOps(client)
         self.extras = scheme.extras
-        self._rows = _row_store(client, scheme.rows) if scheme.rows else None
+        self._rows = scheme.rows.store(_StatOps(client)) if scheme.rows else None
         self.has_rows = self._rows is not None
-        self.step_tokens = self._rows.round_up(1) if self._rows else self.chains.block_tokens
+        self.step_tokens = self._rows.grid.step if self._rows else self.chains.block_tokens
 
     def hit_end(self, tokens: int) -> int:
         """Return the longest hit within a prefix of this length."""
-        return self._rows.hit_end(tokens) if self._rows else tokens - tokens % self.step_tokens
+        if self._rows:
+            return self._rows.grid.hit_end(tokens)
+        return tokens - tokens % self.step_tokens
 
     def of(self, prefix: Sequence[int]) -> list[bytes]:
         """Return the keys of the blocks that this hit needs."""
-        if self._rows:
-            return self._rows.restored_keys(prefix, self.extras)
-        return self.chains.keys(prefix, self.extras)
+        if self._rows is None:
+            return self.chains.keys(prefix, self.extras)
+        rows, end = self._rows, self.hit_end(len(prefix))
+        found = rows.find(prefix, self.extras, is_counted=False)
+        if rows.whole and found.as_parts and found.restorable(end) == end:
+            rows = rows.whole
+        return rows.restored_keys(prefix, self.extras)
 
     def explain(self, tokens: Sequence[int], *, is_prefix: bool) -> PromptHit:
         """Explain a prompt, or with `is_prefix` the start of longer ones."""
-        # The tier route keeps its window or state before a prompt's last token.
+        # Rows have their window or state before a prompt's last token.
         usable = len(tokens) - (self.has_rows and not is_prefix)
         keys = KnownKeys(tuple(self.of(tokens[:usable])), self.chains.block_tokens)
         blocks = self.client.run(explain(self.client.core, keys, None))
@@ -140,7 +144,7 @@ class _StatOps(OpaqueOps):
 
     def lookup(self, names: Sequence[bytes], *_: object, **__: object) -> list[LocatedBlock | None]:
         """Return each block; None if it is missing."""
-        stats = ChainOps(self._client).stat(self.keys(names))
+        stats = ChainOps(self._client).stat(self.keys(names)) if names else []
         meta = access.metadata(self._client)
         zone = meta.zone if meta and meta.zone_only else None
         return [
@@ -154,20 +158,3 @@ class _StatOps(OpaqueOps):
         """Return the leading blocks that are present."""
         blocks = [*self.lookup(names), None]
         return Hit(0, tuple(filter(None, blocks[: blocks.index(None)])))
-
-
-class _StatStore(KeyedStore):
-    """A store on a tool's client, which only names and locates values."""
-
-    def __init__(self, client: Client) -> None:
-        self.client = client
-        self._ops = _StatOps(client)
-
-
-def _row_store(client: Client, layout: RowLayout) -> RowStore:
-    groups = _groups(layout)
-    return RowStore(_StatStore(client), groups, layout.part_bytes, layout.lookahead, layout.windows)
-
-
-def _groups(layout: RowLayout) -> dict[int, RowGroup]:
-    return {index: RowGroup(*group) for index, group in layout.groups.items()}

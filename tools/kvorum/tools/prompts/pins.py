@@ -134,7 +134,7 @@ def _stored_blocks(
         return blocks
     if prompt.server is None:
         raise NotFoundError("the prefix is not fully stored; with --url, the server computes it")
-    # The tier route keeps a window or state before a prompt's last token. The direct route may
+    # Rows have a window or state before a prompt's last token. An engine that stores blocks may
     # save nothing for a short request whose blocks vLLM all has, so it gets a new block.
     added_tokens = 1 if keys.has_rows else keys.step_tokens + 1
     for _ in range(_SAVE_ATTEMPTS):

@@ -14,7 +14,7 @@ from typing import Annotated, Any, Final, Self, TypeAlias, cast
 import msgspec
 from msgspec.structs import replace
 
-from kvorum.client.engines.vllm.interfaces import Request
+from kvorum.client.engines.vllm.engine.interfaces import Request
 from kvorum.client.engines.vllm.provenance.transfer_params import transfer_limits
 from kvorum.core.errors import InvalidArgumentError
 from kvorum.core.parsing.documents import parse_json

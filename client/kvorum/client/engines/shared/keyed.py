@@ -22,12 +22,13 @@ from functools import lru_cache, partial
 from itertools import accumulate, islice, pairwise
 from typing import Final, NamedTuple
 
+from kvorum.client.api.sync import Client
 from kvorum.client.buffers.tensors import slice_runs
 from kvorum.client.engines.shared.settings import ConnectorSettings
 from kvorum.client.engines.shared.sources import sources_of
 from kvorum.client.lowlevel import access
 from kvorum.client.lowlevel.opaque import OpaqueBlock, OpaqueOps
-from kvorum.client.types.results import Hit, LocatedBlock
+from kvorum.client.types.results import LocatedBlock
 from kvorum.core import limits
 from kvorum.core.errors import InvalidArgumentError, KvorumError
 from kvorum.core.fingerprint import KEYED_ADAPTER, Fingerprint, opaque_fingerprint
@@ -92,7 +93,7 @@ class KeyedStore:
     are in transfer at once, or one piece per transfer if that is more.
 
     Attributes:
-        client: the underlying client.
+        client: the underlying client, which it opens unless it is given one.
         tokens_per_key: tokens in a value; scales the lookup budget and the metrics.
 
     Raises:
@@ -100,9 +101,13 @@ class KeyedStore:
     """
 
     def __init__(
-        self, settings: ConnectorSettings, fingerprint: Fingerprint, tokens_per_key: int
+        self,
+        settings: ConnectorSettings,
+        fingerprint: Fingerprint,
+        tokens_per_key: int,
+        client: Client | None = None,
     ) -> None:
-        self.client = settings.open_client(fingerprint)
+        self.client = client or settings.open_client(fingerprint)
         self.tokens_per_key = tokens_per_key
         self._settings = settings
         self._ops = OpaqueOps(self.client)
@@ -141,23 +146,6 @@ class KeyedStore:
         """Return each value's bytes, or 0 if it is missing, without a lease or counting tokens."""
         return [_value_bytes(pieces) if pieces else 0 for pieces in self.locate(keys)]
 
-    def prefix(
-        self, keys: Sequence[bytes], value_bytes: int, tokens: int, budget_s: float | None = None
-    ) -> int:
-        """Lease the leading values that are present of a prompt, and return their number.
-
-        The values have `value_bytes` each and were stored with `put(after=...)`.
-        """
-        pieces = self.locate_prefix(keys, value_bytes, tokens, budget_s).blocks
-        return len(pieces) // count_pieces(value_bytes)
-
-    def locate_prefix(
-        self, keys: Sequence[bytes], value_bytes: int, tokens: int, budget_s: float | None = None
-    ) -> Hit:
-        """Internal: like `prefix`, but return a hit with the blocks of all pieces."""
-        names = _piece_names(keys, value_bytes)[: limits.LOOKUP_BLOCKS_MAX]
-        return self._ops.lookup_prefix(names, tokens, budget_s) if names else Hit(0)
-
     def locate(
         self, keys: Sequence[bytes], tokens_each: int = 0, lease_s: float = 0.0
     ) -> list[list[LocatedBlock]]:
@@ -171,13 +159,10 @@ class KeyedStore:
             values.append(pieces if len(pieces) == count else [])
         return values
 
-    def get(
-        self, values: Sequence[Value], until_s: float = math.inf, tokens: int | None = None
-    ) -> list[bool]:
+    def get(self, values: Sequence[Value], until_s: float = math.inf) -> list[bool]:
         """Fill each value's runs and return whether they are valid; a miss may leave any bytes.
 
-        What has not arrived at the monotonic time `until_s` is a miss. `tokens` are those of all
-        values, if each does not have `tokens_per_key`.
+        What has not arrived at the monotonic time `until_s` is a miss.
 
         Raises:
             InvalidArgumentError: a value is empty or read-only.
@@ -186,7 +171,7 @@ class KeyedStore:
             raise InvalidArgumentError("a buffer is read-only", field="values", limit="writable")
         split = [_split(value) for value in values]
         fetch = partial(self._ops.fetch, until_s=until_s)
-        found = self._transfer(fetch, self._reads, split, tokens)
+        found = self._transfer(fetch, self._reads, split)
         mixed = []
         for at, (tag, pieces) in enumerate(split):
             expected = tag + pieces[0].runs[-1][_TAG_BYTES:_TRAILER_BYTES]
@@ -200,16 +185,8 @@ class KeyedStore:
             self.delete(mixed)
         return found
 
-    def put(
-        self,
-        values: Sequence[Value],
-        after: Sequence[bytes] | None = None,
-        tokens: int | None = None,
-    ) -> list[bool]:
+    def put(self, values: Sequence[Value]) -> list[bool]:
         """Store or replace values and return whether each was accepted.
-
-        With `after`, the values continue the prompt whose earlier values have these keys, and all
-        have one size. Eviction then takes the prompt's tail first. `tokens` is as in `get`.
 
         Raises:
             InvalidArgumentError: a value is empty.
@@ -219,15 +196,7 @@ class KeyedStore:
             trailer = tag + (os.urandom(_TAG_BYTES) if len(pieces) > 1 else bytes(_TAG_BYTES))
             for piece in pieces:
                 piece.runs[-1][:_TRAILER_BYTES] = trailer
-        if after is None or not values:
-            return self._transfer(self._ops.store, self._writes, split, tokens)
-        names = _piece_names(after, sum(map(len, values[0].runs)))
-
-        def store(batch: Sequence[OpaqueBlock], tokens: int) -> Collection[int]:
-            names.extend(piece.name for piece in batch)
-            return self._ops.store(batch, tokens, names[: -len(batch)])
-
-        return self._transfer(store, self._writes, split, tokens)
+        return self._transfer(self._ops.store, self._writes, split)
 
     def delete(self, keys: Sequence[bytes]) -> bool:
         """Delete values; return False if the cluster did not confirm it for all of them."""
@@ -243,10 +212,6 @@ class KeyedStore:
             _LOG.warning("delete failed: keys=%d: %s", len(keys), error)
             return False
         return True
-
-    def block_keys(self, keys: Sequence[bytes], value_bytes: int) -> list[bytes]:
-        """Return the keys of the blocks of values that have this size; raises `KvorumError`."""
-        return self._ops.keys(_piece_names(keys, value_bytes))
 
     def clear(self) -> None:
         """Invalidate every value of the namespace.
@@ -268,22 +233,17 @@ class KeyedStore:
     def _lookup(
         self, names: Sequence[bytes], tokens_each: int, lease_s: float
     ) -> list[LocatedBlock | None]:
-        blocks: list[LocatedBlock | None] = []
-        for begin in range(0, len(names), limits.BATCH_ITEMS_MAX):
-            batch = names[begin : begin + limits.BATCH_ITEMS_MAX]
-            blocks += self._ops.lookup(batch, tokens_each * len(batch), lease_s)
-        return blocks
+        return self._ops.lookup(names, tokens_each * len(names), lease_s)
 
     def _transfer(
         self,
         operation: Callable[[Sequence[OpaqueBlock], int], Collection[int]],
         slots: threading.BoundedSemaphore,
         values: Sequence[_Split],
-        all_tokens: int | None,
     ) -> list[bool]:
         """Run `operation` on all pieces; return for each value whether all of its succeeded."""
         pieces = [piece for value in values for piece in value.pieces]
-        all_tokens = all_tokens or self.tokens_per_key * len(values)
+        all_tokens = self.tokens_per_key * len(values)
         done: list[bool] = []
         while rest := pieces[len(done) :]:
             with slots, ExitStack() as stack:
@@ -333,9 +293,9 @@ def count_pieces(value_bytes: int) -> int:
     return -(-value_bytes // PIECE_BYTES)
 
 
-def _piece_names(keys: Sequence[bytes], value_bytes: int) -> list[bytes]:
-    pieces = range(count_pieces(value_bytes))
-    return [_name(key, piece) for key in keys for piece in pieces]
+def piece_names(keys: Sequence[bytes], pieces: int) -> list[bytes]:
+    """Return the names of the first `pieces` blocks of each value."""
+    return [_name(key, piece) for key in keys for piece in range(pieces)]
 
 
 def _piece_count(first_piece: LocatedBlock | None) -> int:

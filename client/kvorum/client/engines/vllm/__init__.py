@@ -2,7 +2,7 @@
 
 from typing import TYPE_CHECKING
 
-from kvorum.client.engines.vllm import releases
+from kvorum.client.engines.vllm.engine import releases
 from kvorum.core.errors import InvalidArgumentError
 from kvorum.system.vllm_plugin import OFFLOAD_REFUSAL
 

@@ -11,11 +11,11 @@ from typing import Final, Generic, NamedTuple, Protocol, TypeVar
 from kvorum.client import KeyExtras
 from kvorum.client.engines.shared.audit.evidence import Part
 from kvorum.client.engines.shared.audit.hit_blocks import HitBlocks
+from kvorum.client.engines.shared.losses import LostTokens
 from kvorum.client.engines.shared.request_owners import NO_OWNERS, RequestOwners
 from kvorum.client.engines.shared.request_params import RequestParams
 from kvorum.client.engines.shared.sources import SourceRun
-from kvorum.client.engines.vllm.interfaces import Request
-from kvorum.client.engines.vllm.losses import LostTokens
+from kvorum.client.engines.vllm.engine.interfaces import Request
 from kvorum.client.engines.vllm.provenance.adapter_files import Adapter
 from kvorum.client.engines.vllm.provenance.adapters import resolved
 from kvorum.client.engines.vllm.provenance.origins import Origin
@@ -91,7 +91,7 @@ class LoadPhase(Enum):
     DECLINED = auto()
     """Computing is faster."""
     WANTED = auto()
-    """It waits for pages, or for room in the host cache."""
+    """It waits for pages."""
     QUEUED = auto()
     """The load is queued, running or complete."""
     FAILED = auto()
@@ -134,8 +134,8 @@ class Audit:
         ids: the blocks that each part covers to their end.
         has_gaps: whether a stored block could not be fetched.
         has_deleted: whether it has ended by deleting a faulty writer's blocks.
-        copied: on the tier route, the keys of the host cache that have the computed KV.
-        running: on the tier route, the comparisons that have not ended.
+        planned_end: the end of the tokens whose comparisons have been planned, step by step.
+        running: the steps whose comparisons have not ended.
     """
 
     start: int
@@ -150,7 +150,7 @@ class Audit:
     ids: dict[Part, set[int]] = field(default_factory=dict)
     has_gaps: bool = False
     has_deleted: bool = False
-    copied: set[bytes] = field(default_factory=set)
+    planned_end: int = 0
     running: int = 0
 
     def add(self, parts: Mapping[Part, Contents], distances: Sequence[Sequence[float]]) -> None:
@@ -161,6 +161,27 @@ class Audit:
             self.distances.setdefault(part, []).extend(layers)
             self.groups.setdefault(part, set()).update(contents.groups)
             self.ids.setdefault(part, set()).update(contents.ids)
+
+
+@dataclass(slots=True)
+class Checkpoints:
+    """Where a request saves a window or recurrent state.
+
+    Attributes:
+        ends: the positions that it has yet to save.
+        boundaries: where vLLM has yet to keep one in its own cache, in order.
+        planned: the packs and rows whose saves have been planned.
+    """
+
+    ends: list[int] = field(default_factory=list)
+    boundaries: list[int] = field(default_factory=list)
+    planned: set[tuple[int, int, int]] = field(default_factory=set)
+
+    def advance(self, request: Request, computed_tokens: int) -> None:
+        """Give vLLM the next boundary. It takes one for each step."""
+        self.boundaries = [end for end in self.boundaries if end > computed_tokens]
+        if self.boundaries:
+            request.shared_prefix_boundary = self.boundaries[0]
 
 
 @dataclass(slots=True)
@@ -189,7 +210,6 @@ class RequestState(Generic[Found]):
         found_tokens: end of the stored tokens that it could use.
         loadable_tokens: end of those that also have a window or state, if the model needs one.
         start_tokens: where its computation started; None until then.
-        reused_tokens: end of the KV that its saves would take from a cache, not from its steps.
         end_tokens: where its latest step ends.
         local_tokens: tokens found in vLLM's own cache.
         hit_tokens: end of the tokens that were offered to vLLM.
@@ -212,6 +232,7 @@ class RequestState(Generic[Found]):
     pending_since_s: float
     media: futures.Future[Sequence[str]] = _NO_MEDIA
     prefetch: Prefetch = field(default_factory=Prefetch)
+    checkpoints: Checkpoints = field(default_factory=Checkpoints)
     phase: Phase = Phase.WAITING
     load: LoadPhase = LoadPhase.UNDECIDED
     save: SavePhase = SavePhase.SAVING
@@ -231,7 +252,6 @@ class RequestState(Generic[Found]):
     found_tokens: int = 0
     loadable_tokens: int = 0
     start_tokens: int | None = None
-    reused_tokens: int = 0
     end_tokens: int = 0
     local_tokens: int = 0
     hit_tokens: int = 0

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from kvorum.client.engines.vllm import identity
+from kvorum.client.engines.vllm.model import identity
 from kvorum.client.engines.vllm.provenance.media import processors_identity
 
 

@@ -1,6 +1,6 @@
 """The fake request has what the connector may use of a real one."""
 
-from kvorum.client.engines.vllm.interfaces import Request
+from kvorum.client.engines.vllm.engine.interfaces import Request
 from tests.integration.vllm.fakes import FakeRequest, missing_members
 
 

@@ -1,6 +1,6 @@
 """What the scheduler derives from the workers' handshake."""
 
-from kvorum.client.engines.vllm.messages import Coverage, PageFormat, total_coverage
+from kvorum.client.engines.vllm.messages.handshake import Coverage, PageFormat, total_coverage
 
 
 def test_coverage_adds_pipeline_stages_but_not_their_ranks():

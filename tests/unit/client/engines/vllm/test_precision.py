@@ -4,8 +4,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from kvorum.client.engines.vllm import releases
-from kvorum.client.engines.vllm.precision import audited_layers, plain_layers
+from kvorum.client.engines.vllm.engine import releases
+from kvorum.client.engines.vllm.model.precision import audited_layers, plain_layers
 
 INKLING2 = {"num_kv_heads": 2, "head_dim": 128}
 

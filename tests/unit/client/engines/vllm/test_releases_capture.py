@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from kvorum.client.engines.vllm import releases
+from kvorum.client.engines.vllm.engine import releases
 
 
 @pytest.fixture

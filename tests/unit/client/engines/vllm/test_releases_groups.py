@@ -2,7 +2,7 @@
 
 import pytest
 
-from kvorum.client.engines.vllm import releases
+from kvorum.client.engines.vllm.engine import releases
 
 
 @pytest.mark.parametrize(

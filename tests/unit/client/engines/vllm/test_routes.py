@@ -8,7 +8,8 @@ import pytest
 
 from kvorum.client.engines.shared.keyed import keyed_fingerprint
 from kvorum.client.engines.shared.settings import ConnectorSettings
-from kvorum.client.engines.vllm import releases, routes
+from kvorum.client.engines.vllm.engine import releases
+from kvorum.client.engines.vllm.formats import choice as routes
 from kvorum.core.errors import InvalidArgumentError, UnavailableError
 
 TIER = replace(keyed_fingerprint("Gemma", "vllm rows"), weights_revision="w", rope="vllm 1.0 t")

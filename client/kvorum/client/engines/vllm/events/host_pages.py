@@ -1,4 +1,4 @@
-"""Announces the KV on an engine's host node, as vLLM's own offload announces its host cache.
+"""Announces the KV on an engine's host node, as vLLM's own offload announces its memory.
 
 The node has neither tokens nor vLLM's hashes, so the engine does this for its own requests:
 
@@ -25,15 +25,15 @@ from typing import Any, Final, NamedTuple
 import msgspec
 
 from kvorum.client import Client, KeyExtras
+from kvorum.client.engines.vllm.engine.hooks import intercept
+from kvorum.client.engines.vllm.engine.interfaces import Request
 from kvorum.client.engines.vllm.events.host_index import Chain, HostIndex, Update
 from kvorum.client.engines.vllm.events.page_tree import Owner, Page, Run, Span, pack
 from kvorum.client.engines.vllm.events.vllm_events import VllmEvents
-from kvorum.client.engines.vllm.interfaces import Request
 from kvorum.client.engines.vllm.planning.actions import Spans
 from kvorum.client.engines.vllm.planning.planner import Planner
 from kvorum.client.engines.vllm.provenance.origins import UNKNOWN, Origin
 from kvorum.client.engines.vllm.request_state import RequestState
-from kvorum.client.engines.vllm.weight_updates import intercept
 from kvorum.client.lowlevel import access
 from kvorum.client.lowlevel.chains import ChainOps
 from kvorum.core.errors import KvorumError
@@ -71,10 +71,6 @@ class HostPages:
 
     `HostIndex` states the invariant. This class decides which owners are visible: those whose KV
     the engine would load now. Only new weights or another adapter make it forget any.
-
-    Attributes:
-        has_host: whether the engine has had a host node. Without any, all engines reach the same
-            KV at the same cost, so nothing is announced.
     """
 
     def __init__(
@@ -85,7 +81,8 @@ class HostPages:
         page_tokens: int,
         kv_events: VllmEvents,
     ) -> None:
-        self.has_host = False
+        self._has_host = False
+        """Without one, all engines reach the same KV at the same cost, so nothing is announced."""
         self._kv_events = kv_events
         self._planner = planner
         self._spans = spans
@@ -123,9 +120,9 @@ class HostPages:
             if adapter_of(owner.name) not in (owner.adapter, UNKNOWN):
                 self._index.retire(owner)
         if has_home:
-            self.has_host = True
+            self._has_host = True
             self._advance_survey(now_s)
-        elif not self.has_host:
+        elif not self._has_host:
             self._queued.clear()
         may_load = has_home and not self._planner.lookups.is_suspended
         for owner in self._index.owners():

@@ -16,10 +16,10 @@ from collections import Counter, defaultdict
 from collections.abc import Callable
 from typing import Any, Final, NamedTuple, TypeAlias
 
+from kvorum.client.engines.vllm.engine.hooks import intercept
+from kvorum.client.engines.vllm.engine.interfaces import Request
 from kvorum.client.engines.vllm.events.vllm_events import VllmEvents
-from kvorum.client.engines.vllm.interfaces import Request
 from kvorum.client.engines.vllm.provenance.origins import Origin, PageHash
-from kvorum.client.engines.vllm.weight_updates import intercept
 
 _STORING_METHODS: Final = ("cache_full_blocks", "cache_partial_block")
 _REPORTING_METHOD: Final = "emit_cached_block_events"

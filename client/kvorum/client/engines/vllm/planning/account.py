@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
-from kvorum.client.engines.vllm.losses import LostTokens
+from kvorum.client.engines.shared.losses import LostTokens
 from kvorum.client.engines.vllm.request_state import LoadPhase, RequestState
 from kvorum.client.monitoring.metrics import Unloaded
 from kvorum.core import limits
@@ -17,7 +17,6 @@ _CAUSES: Final = {
     Unloaded.AUDIT: Cause.AUDITED,
     Unloaded.DISPUTED: Cause.AUDITED,
     Unloaded.BREAK_EVEN: Cause.NOT_WORTH_LOADING,
-    Unloaded.HOST_CACHE: Cause.TOO_SLOW,
     Unloaded.LOOKUP_LATE: Cause.TOO_SLOW,
     Unloaded.NOT_REQUESTED: Cause.BYPASSED,
 }

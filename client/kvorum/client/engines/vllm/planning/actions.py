@@ -11,7 +11,7 @@ from kvorum.client import Client, KeyExtras
 from kvorum.client.engines.shared.request_contexts import ContextBlocks, RequestContexts
 from kvorum.client.engines.shared.request_params import RequestParams
 from kvorum.client.engines.shared.request_pins import PinBudget, PinLimits, RequestPins
-from kvorum.client.engines.vllm.interfaces import Request
+from kvorum.client.engines.vllm.engine.interfaces import Request
 from kvorum.client.engines.vllm.planning.reports import OnceLog
 from kvorum.client.engines.vllm.provenance.transfer_params import (
     params_of,
@@ -36,7 +36,7 @@ _UNKNOWN_PARAM_WARNING: Final = (
 
 
 class BlockKeys(NamedTuple):
-    """How a route maps tokens to blocks. The functions may block, and raise `KvorumError`.
+    """How a format maps tokens to blocks. The functions may block, and raise `KvorumError`.
 
     Attributes:
         saved: every block that may be saved for these tokens; a prefix's blocks come first.
@@ -54,7 +54,7 @@ class BlockKeys(NamedTuple):
 
 
 class Spans(NamedTuple):
-    """How a route stores the pages of full attention, which are those that routers index.
+    """How a format stores the pages of full attention, which are those that routers index.
 
     Attributes:
         group: their KV cache group.

@@ -14,7 +14,7 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from kvorum.client import KeyExtras
-from kvorum.client.engines.vllm.auditor import Auditor
+from kvorum.client.engines.vllm.planning.auditor import Auditor
 from kvorum.client.engines.vllm.planning.lookups import HitFinder
 from kvorum.client.engines.vllm.provenance.origins import Origins
 from kvorum.client.engines.vllm.request_state import Lookup, RequestState
@@ -64,11 +64,6 @@ class Deletions:
         self._flush("its namespace was invalidated or deleted")
         return True
 
-    def needs_reuse(self, state: RequestState[Any]) -> bool:
-        """Return whether `check_reuse` may need a request's `reused_tokens`."""
-        is_settled = state.lookup is not None and not state.lookup.deleted_end
-        return not (state.is_reuse_checked or (is_settled and self._auditor.is_watching))
-
     def check_reuse(
         self, state: RequestState[Any], lookup: Lookup[Any], end: int, now_s: float
     ) -> None:
@@ -77,7 +72,7 @@ class Deletions:
         if state.is_reuse_checked or end < missing_end:
             return
         state.is_reuse_checked = True
-        is_reused = state.reused_tokens >= missing_end
+        is_reused = (state.start_tokens or 0) >= missing_end
         if is_reused and not self._auditor.is_watching:  # it may be missing after a reset
             state.is_unverified = True
         if not lookup.deleted_end or state.origin is None:

@@ -12,12 +12,12 @@ from typing import Any, Final, Generic, Protocol
 
 from kvorum.client import Client, KeyExtras
 from kvorum.client.engines.shared.audit.hit_blocks import HitBlocks
+from kvorum.client.engines.shared.losses import LostTokens
 from kvorum.client.engines.shared.request_owners import RequestOwners
-from kvorum.client.engines.vllm import releases
-from kvorum.client.engines.vllm.auditor import Auditor
-from kvorum.client.engines.vllm.interfaces import Request
-from kvorum.client.engines.vllm.losses import LostTokens
+from kvorum.client.engines.vllm.engine import releases
+from kvorum.client.engines.vllm.engine.interfaces import Request
 from kvorum.client.engines.vllm.planning.actions import BlockKeys, Spans
+from kvorum.client.engines.vllm.planning.auditor import Auditor
 from kvorum.client.engines.vllm.planning.policies import LoadPolicy
 from kvorum.client.engines.vllm.planning.reports import OnceLog, Tracer
 from kvorum.client.engines.vllm.provenance.request_keys import RequestKeys
@@ -45,7 +45,7 @@ _REFRESH_S: Final = limits.LEASE_S_DEFAULT / 2
 
 
 class HitFinder(Protocol[Found]):
-    """How a route finds its KV. It has no state of requests, so any thread may call it."""
+    """How a stored format finds KV. It changes no request, so any thread may call it."""
 
     @property
     def client(self) -> Client:
@@ -56,6 +56,9 @@ class HitFinder(Protocol[Found]):
 
     def extent(self, found: Found, usable_tokens: int) -> tuple[int, int]:
         """Return a request's `found_tokens` and `loadable_tokens`."""
+
+    def saved_end(self, found: Found) -> int:
+        """Return the leading tokens that a request need not save."""
 
     def deleted_end(self, found: Found) -> int:
         """Return a `Lookup.deleted_end`."""
@@ -140,8 +143,8 @@ class BackgroundLookups(Generic[Found]):
             if lookup is not None and state.lookup and not lookup.replaces(state.lookup):
                 return state.lookup
             state.lookup = lookup
-            found_tokens = lookup.found.tokens if lookup else 0
-            state.saved_tokens = max(found_tokens, min(state.saved_tokens, state.complete_tokens))
+            stored_tokens = self._finder.saved_end(lookup.found) if lookup else 0
+            state.saved_tokens = max(stored_tokens, min(state.saved_tokens, state.complete_tokens))
             if lookup is not None:
                 extent = self._finder.extent(lookup.found, state.usable_tokens)
                 state.found_tokens, state.loadable_tokens = extent
@@ -168,11 +171,6 @@ class BackgroundLookups(Generic[Found]):
         is_pending = self.poll(state) is None and state.pending is not None
         state.unloaded = Unloaded.LOOKUP_LATE if is_pending else Unloaded.NOT_REQUESTED
         return is_pending and may_wait
-
-    def is_expected(self, state: RequestState[Found]) -> bool:
-        """Return whether a request's first lookup is running, and not yet overdue."""
-        is_pending = self.poll(state) is None and state.pending is not None
-        return is_pending and time.monotonic() < state.pending_since_s + _LOOKUP_WAIT_S_MAX
 
     def wait_briefly(self, state: RequestState[Found], task: futures.Future[Any]) -> bool:
         """Wait for a task of a new lookup; return whether to wait on in a later step."""

@@ -1,15 +1,15 @@
-"""Follows each request through vLLM's scheduler, for both routes.
+"""Follows each request through vLLM's scheduler. `Scheduler` adds the transfers.
 
 vLLM's scheduler thread calls it, and owns every `RequestState`. It blocks only briefly for a new
 lookup, unless the engine has nothing to compute. The calls for one request are, in order:
 
-1. `arrived` starts its lookup, and that the copy of its remote blocks to the host node.
+1. `arrived` starts its lookup. A remote hit then starts a prefetch to the host node.
 2. `before_step` precedes every step, and undoes its load if its adapter or the weights changed,
    the namespace was invalidated, or audits have found wrong KV.
-3. The route's `match` is repeated in each step until vLLM has room, and decides what to load.
-4. The route's `allocated` follows when it has pages, and again after a load.
+3. `Scheduler.match` is repeated in each step until vLLM has room, and decides what to load.
+4. `Scheduler.allocated` follows when it has pages, and again after a load.
 5. `observe_step` follows every step in which it runs. After a preemption, it is back at 3.
-6. `finished` is for its end, and `forget` for that of its last copy.
+6. `finished` is for its end.
 """
 
 from __future__ import annotations
@@ -23,10 +23,11 @@ from typing import Any, Final, Generic, NamedTuple, Protocol
 
 from kvorum.client import Client, Fingerprint
 from kvorum.client.engines.shared.sources import count_by_source
-from kvorum.client.engines.vllm.auditor import Auditor
-from kvorum.client.engines.vllm.interfaces import Request
+from kvorum.client.engines.vllm.engine.interfaces import Request
+from kvorum.client.engines.vllm.options import Options
 from kvorum.client.engines.vllm.planning.account import caller_account
 from kvorum.client.engines.vllm.planning.actions import ParamsReader, RequestActions
+from kvorum.client.engines.vllm.planning.auditor import Auditor
 from kvorum.client.engines.vllm.planning.conversations import ConversationLabels
 from kvorum.client.engines.vllm.planning.deletions import Deletions
 from kvorum.client.engines.vllm.planning.inputs import RequestInputs
@@ -45,7 +46,6 @@ from kvorum.client.engines.vllm.request_state import (
     Phase,
     RequestState,
 )
-from kvorum.client.engines.vllm.routes import Options
 from kvorum.client.engines.vllm.waiting.idle import IdleWait
 from kvorum.client.engines.vllm.waiting.prefetch import Prefetch
 from kvorum.client.lowlevel import access
@@ -88,10 +88,10 @@ class Announcer(Protocol):
 
 
 class Planner(ABC, Generic[Found]):
-    """Tracks the requests of one engine. A route adds its transfers, and uses these parts.
+    """Tracks the requests of one engine.
 
     Attributes:
-        lookups: finds the hits with the route's `finder`, in its own threads.
+        lookups: finds the hits with the format's `finder`, in its own threads.
         load_policy: decides which hits are loaded, and has the prefetches.
         save_policy: decides which requests save.
         deletions: keeps KV that was deleted from being saved again.
@@ -206,7 +206,6 @@ class Planner(ABC, Generic[Found]):
             if state.start_tokens is None:
                 state.advance(Phase.RUNNING)
                 state.start_tokens = state.request.num_computed_tokens
-                state.reused_tokens = state.start_tokens
                 self.lookups.poll(state)
                 self.meter.start_prefill(state, client)
         self.meter.computed_tokens += step_tokens
@@ -215,7 +214,7 @@ class Planner(ABC, Generic[Found]):
         self.provenance.observe_step(scheduled)
 
     def finished(self, request: Request) -> dict[str, Any] | None:
-        """Record a request's metrics, and return the `kv_transfer_params` to respond."""
+        """Record a request's metrics, forget it, and return the `kv_transfer_params` to respond."""
         self.provenance.adapters.confirm()  # an in-process engine may take no further step
         self.idle.stay_awake()
         self._observe_first_token(request)
@@ -230,13 +229,11 @@ class Planner(ABC, Generic[Found]):
             response["error"] = state.error
         if state and state.params.account:
             response["account"] = caller_account(state, account)
+        self.states.pop(request.request_id, None)
+        if state:
+            self._release_state(state)
+        self.provenance.foreign.requests.discard(request.request_id)
         return {"kvorum": response} if response else None
-
-    def forget(self, request_id: str) -> None:
-        """Drop the state of a request that will start no further transfer."""
-        if (state := self.states.pop(request_id, None)) is not None:
-            self.release_state(state)
-        self.provenance.foreign.requests.discard(request_id)
 
     def origin_of(self, request: Request) -> Origin | None:
         """Return the origin of an unfinished request, once it has one."""
@@ -302,7 +299,7 @@ class Planner(ABC, Generic[Found]):
         self.client.close()
         self.idle.close()
 
-    # The steps that a route calls or extends.
+    # The steps that `Scheduler` calls or extends.
 
     def state(self, request: Request) -> RequestState[Found]:
         """Return a request's state. A new, preempted or outdated request starts its lookup."""
@@ -386,7 +383,7 @@ class Planner(ABC, Generic[Found]):
             if state.phase is Phase.WAITING:
                 state.advance(Phase.OUTDATED)
 
-    def release_state(self, state: RequestState[Found]) -> None:
+    def _release_state(self, state: RequestState[Found]) -> None:
         """Count what a finished request has not loaded or saved, and cancel its lookup."""
         if not self._retire(state):
             self.token_report.count_unsaved(state.complete_tokens - state.saved_tokens)

@@ -9,8 +9,8 @@ from typing import Any, Final
 from kvorum.client.engines.shared.admission import SaveAdmission
 from kvorum.client.engines.shared.break_even import PREFILL_TOKENS_MIN, BreakEven
 from kvorum.client.engines.shared.load_queue import LoadQueue
-from kvorum.client.engines.vllm import releases
-from kvorum.client.engines.vllm.auditor import Auditor
+from kvorum.client.engines.vllm.engine import releases
+from kvorum.client.engines.vllm.planning.auditor import Auditor
 from kvorum.client.engines.vllm.planning.reports import Prefill
 from kvorum.client.engines.vllm.request_state import LoadPhase, RequestState
 from kvorum.client.engines.vllm.waiting.prefetch import Prefetcher
@@ -120,11 +120,7 @@ class LoadPolicy:
 
 
 class SavePolicy:
-    """Chooses the requests that save, in the scheduler's thread.
-
-    The route chooses their blocks: the direct one in `Scheduler._plan_saves`, and the tier route in
-    `SchedulerHooks._prepare_store` and `Packer.select`.
-    """
+    """Chooses the requests that save, in the scheduler's thread. The format chooses their KV."""
 
     def __init__(self, *, is_enabled: bool) -> None:
         self.is_enabled = is_enabled

@@ -13,10 +13,10 @@ from kvorum.client import Client
 from kvorum.client.cluster.usage_meter import BilledBlocks
 from kvorum.client.engines.shared.settings import process_metrics
 from kvorum.client.engines.shared.sources import SourceRun, count_by_source
-from kvorum.client.engines.vllm import releases
-from kvorum.client.engines.vllm.auditor import Auditor
-from kvorum.client.engines.vllm.interfaces import Request
+from kvorum.client.engines.vllm.engine import releases
+from kvorum.client.engines.vllm.engine.interfaces import Request
 from kvorum.client.engines.vllm.planning.account import divide_prompt
+from kvorum.client.engines.vllm.planning.auditor import Auditor
 from kvorum.client.engines.vllm.provenance.tracker import Provenance
 from kvorum.client.engines.vllm.request_state import LoadPhase, RequestState
 from kvorum.client.lowlevel import access
@@ -38,10 +38,7 @@ _UNERASABLE_WARNING: Final = (
     "erase them; upgrade all members and the host node"
 )
 _GIVEN_UP_WARNING: Final = "Kvorum hits recomputed, because earlier loads were too slow"
-_UNLOADED_WARNINGS: Final = {
-    Unloaded.HOST_CACHE: "Kvorum hits recomputed, because the host cache has no room",
-    Unloaded.LOOKUP_LATE: "Kvorum hits recomputed, because their lookups ended too late",
-}
+_LATE_WARNING: Final = "Kvorum hits recomputed, because their lookups ended too late"
 
 
 class Prefill(NamedTuple):
@@ -202,9 +199,10 @@ class TokenReport:
         loadable_end = max(state.start_tokens, state.loadable_tokens)
         if tokens := loadable_end - state.start_tokens:
             process_metrics().record_unloaded(tokens, reason)
-            warning = _UNLOADED_WARNINGS.get(reason)
-            if warning := _GIVEN_UP_WARNING if state.prefetch.is_given_up else warning:
-                self._warn(warning, tokens)
+            if state.prefetch.is_given_up:
+                self._warn(_GIVEN_UP_WARNING, tokens)
+            elif reason is Unloaded.LOOKUP_LATE:
+                self._warn(_LATE_WARNING, tokens)
         if state.found_tokens > loadable_end:
             process_metrics().record_unloaded(state.found_tokens - loadable_end, Unloaded.NO_STATE)
 

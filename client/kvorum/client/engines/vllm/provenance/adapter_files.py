@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple, TypeAlias
 
 from kvorum.client.engines.shared.model_files import digest, files_digest
-from kvorum.client.engines.vllm import weights
+from kvorum.client.engines.vllm.model import weights
 from kvorum.client.engines.vllm.provenance.origins import UNKNOWN
 from kvorum.core.errors import FingerprintError
 

@@ -15,7 +15,7 @@ from collections.abc import Callable, Sequence
 from concurrent import futures
 from typing import Any, TypeVar
 
-from kvorum.client.engines.vllm import releases
+from kvorum.client.engines.vllm.engine import releases
 from kvorum.client.engines.vllm.provenance import adapter_files
 from kvorum.client.engines.vllm.provenance.adapter_files import UNKNOWN_ADAPTER, Adapter, Versions
 from kvorum.client.engines.vllm.provenance.origins import Origin

@@ -19,7 +19,7 @@ from typing import Any, Final
 import numpy as np
 
 from kvorum.client.engines.shared import model_files, model_identity
-from kvorum.client.engines.vllm import weights
+from kvorum.client.engines.vllm.model import weights
 from kvorum.client.engines.vllm.provenance.origins import UNKNOWN
 
 _LOG: Final = logging.getLogger("vllm.kvorum")

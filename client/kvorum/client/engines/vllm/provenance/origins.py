@@ -1,6 +1,6 @@
 """Keeps the KV of different adapters apart in vLLM's own caches, so that their hits can be saved.
 
-vLLM's block hashes, which also address the host cache, have only an adapter's name and path. When
+vLLM's block hashes have only an adapter's name and path. When
 those come to stand for other weights, later requests get hashes with a salt.
 
 A salted hash is vLLM's hash, XORed with a random mask. So the KV events can have vLLM's hashes.
@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, TypeAlias, cast
 
-from kvorum.client.engines.vllm.interfaces import Request
+from kvorum.client.engines.vllm.engine.interfaces import Request
 
 PageHash: TypeAlias = int | bytes
 """In a KV event: the whole hash, or its last 64 bits."""
@@ -176,6 +176,6 @@ def salt_hashes(request: Request, salt: str) -> bool:
     if salt:
         hasher = _SaltedHasher(hasher, salt, _mask_of(salt))
     request._block_hasher = hasher  # noqa: SLF001  # vLLM has no accessor
-    request.block_hashes.clear()  # in place, because the host cache refers to this list
+    request.block_hashes.clear()  # in place, because other connectors refer to this list
     request.update_block_hashes()
     return True

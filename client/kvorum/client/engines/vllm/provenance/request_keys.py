@@ -8,8 +8,8 @@ from typing import Any, Final
 
 from kvorum.client import KeyExtras, MediaHash
 from kvorum.client.engines.shared.model_files import digest
-from kvorum.client.engines.vllm import releases
-from kvorum.client.engines.vllm.interfaces import Request
+from kvorum.client.engines.vllm.engine import releases
+from kvorum.client.engines.vllm.engine.interfaces import Request
 from kvorum.client.engines.vllm.provenance.media import MediaDigests, processors_identity
 from kvorum.client.engines.vllm.provenance.origins import UNKNOWN
 from kvorum.core.errors import FingerprintError

@@ -10,7 +10,7 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from kvorum.client.engines.vllm.interfaces import Request
+from kvorum.client.engines.vllm.engine.interfaces import Request
 
 
 class Steps:

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import weakref
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from concurrent import futures
 from typing import Any, Final
 
-from kvorum.client.engines.vllm.interfaces import Request
+from kvorum.client.engines.vllm.engine.interfaces import Request
 from kvorum.client.engines.vllm.provenance.adapter_files import UNKNOWN_ADAPTER, Adapter
 from kvorum.client.engines.vllm.provenance.adapters import AdapterMonitor, resolved
 from kvorum.client.engines.vllm.provenance.foreign_pages import ForeignPages
@@ -20,16 +20,13 @@ _RESTARTS_MAX: Final = 8
 
 
 class Provenance:
-    """The provenance of one engine's KV. `on_rehash` gets each request whose hashes change."""
+    """The provenance of one engine's KV."""
 
-    def __init__(
-        self, adapters: AdapterMonitor, foreign: ForeignPages, on_rehash: Callable[[Request], None]
-    ) -> None:
+    def __init__(self, adapters: AdapterMonitor, foreign: ForeignPages) -> None:
         self.adapters = adapters
         self.foreign = foreign
         self.origins = Origins()
         self.steps = Steps()
-        self._on_rehash = on_rehash
         self._unsaved: weakref.WeakKeyDictionary[Origin, Origin] = weakref.WeakKeyDictionary()
         """By origin, that of its requests which bypass or have an unknown transfer parameter."""
 
@@ -84,7 +81,7 @@ class Provenance:
         return state.origin is not None and state.origin.is_known and not is_foreign
 
     def _unsaved_origin(self, plain: Origin) -> Origin:
-        """Return an origin whose pages and rows no request that saves or audits can hit.
+        """Return an origin whose pages no request that saves or audits can hit.
 
         It is shared, so that vLLM's prefix cache works if a router adds a key to every request.
         """
@@ -95,6 +92,4 @@ class Provenance:
 
     def _set_origin(self, state: RequestState[Any], origin: Origin) -> bool:
         state.origin = origin
-        if is_changed := salt_hashes(state.request, origin.salt):
-            self._on_rehash(state.request)
-        return is_changed
+        return salt_hashes(state.request, origin.salt)

@@ -6,12 +6,10 @@ vLLM passes that object on to its model runner, and its block hashes do not cove
 
 from __future__ import annotations
 
-import contextlib
-from collections.abc import Iterator
 from typing import Any, Final, NamedTuple
 
 from kvorum.client.engines.shared.audit.sampler import REQUEST_KEY
-from kvorum.client.engines.vllm.interfaces import Request
+from kvorum.client.engines.vllm.engine.interfaces import Request
 from kvorum.core import limits
 
 UNLIMITED: Final = 1 << 40
@@ -52,12 +50,12 @@ _NAME_CHARS_MAX: Final = 64
 
 
 class TransferLimits(NamedTuple):
-    """What a caller allows. The caps are whole blocks, so that both routes round them equally.
+    """What a caller allows. The caps are whole blocks, so that both formats round them equally.
 
     Attributes:
         save_tokens: the leading tokens that may be saved.
         load_tokens: the tokens that may be loaded beyond vLLM's own hit.
-        allows_cluster: False if those may come only from the host cache.
+        allows_cluster: False if none of those may come from the cluster.
         tags: only requests with equal ones share KV through the cluster.
         error: why nothing is saved.
     """
@@ -117,23 +115,10 @@ def transfer_limits(request: Request) -> TransferLimits:
     )
 
 
-@contextlib.contextmanager
-def params_for_offload(request: Request) -> Iterator[None]:
-    """Replace the caps of a request while vLLM's offload reads them, which it does once."""
-    params = params_of(request)
-    # With a cap on saves, the offload fails an assertion at a recurrent state beyond it.
-    replaced = {key: params[key] for key in params if key not in (*_SAVE_CAPS, _LOAD_CAP)}
-    load_tokens = transfer_limits(request).load_tokens
-    if load_tokens < UNLIMITED:
-        # It subtracts one token if the model has windows or state, and then rounds down.
-        replaced[_LOAD_CAP] = load_tokens + 1
-    original = request.kv_transfer_params
-    request.kv_transfer_params = replaced
-    try:
-        yield
-    finally:
-        # Anything but an object would stop vLLM's scheduler, which reads it next.
-        request.kv_transfer_params = original if isinstance(original, dict) else None
+def drop_invalid_params(request: Request) -> None:
+    """Remove parameters that are not an object. They would stop vLLM's scheduler."""
+    if not isinstance(request.kv_transfer_params, dict):
+        request.kv_transfer_params = None
 
 
 def _parse_cap(value: object) -> int | None:

@@ -21,7 +21,7 @@ from typing import Final
 
 import torch
 
-from kvorum.client.engines.vllm import releases
+from kvorum.client.engines.vllm.engine import releases
 from kvorum.client.engines.vllm.transfer import pinning
 from kvorum.system.memory import huge_pages
 from kvorum.wire.connections.shared_memory import SharedMemory

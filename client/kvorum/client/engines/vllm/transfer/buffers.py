@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from functools import cached_property, partial
+from functools import cached_property
 from queue import LifoQueue
 from typing import Any
 
@@ -23,60 +23,62 @@ class NonFiniteError(Exception):
 
 
 class HostBuffer:
-    """Memory for `blocks` blocks of `block_bytes`. One thread uses it at a time.
+    """Memory of `size_bytes` for the transfers of one worker. One thread uses it at a time.
 
     It is allocated on first use, so a thread that only saves to staging areas has none.
     """
 
-    def __init__(self, pages: Pages, blocks: int, block_bytes: int) -> None:
+    def __init__(self, pages: Pages, size_bytes: int) -> None:
         self._pages = pages
-        self._blocks = blocks
-        self._block_bytes = block_bytes
+        self.size_bytes = size_bytes
 
     @cached_property
     def memory(self) -> Memory:
         """All of it."""
-        return self._pages.allocate(self._blocks * self._block_bytes)
+        return self._pages.allocate(self.size_bytes)
 
-    def defer(self, table: PageTable, after: Any) -> DeferredBlocks:
+    def defer(self, pages: Pages, table: PageTable, after: Any) -> DeferredBlocks:
         """Return pages for a store, which copies them once it has a target.
 
         The store raises `NonFiniteError`, and `BufferTooSmallError` if it needs all blocks here at
         once and they do not fit.
         """
-        gather = partial(self._gather_all, table, after)
-        gather_to_stage = partial(self._gather_to_stage, table, after)
-        return DeferredBlocks(len(table), self._block_bytes, gather, gather_to_stage)
+        gather = _Gather(self, pages, table, after)
+        return DeferredBlocks(len(table), gather.block_bytes, gather.to_buffer, gather.to_stage)
 
-    def _gather_all(self, table: PageTable, after: Any) -> tuple[list[memoryview], list[int]]:
-        if len(table) > self._blocks:
+
+class _Gather:
+    """The blocks of one store."""
+
+    def __init__(self, buffer: HostBuffer, pages: Pages, table: PageTable, after: Any) -> None:
+        self.block_bytes = table.shape[1] * pages.layout.page_bytes
+        self._buffer = buffer
+        self._buffer_blocks = buffer.size_bytes // self.block_bytes
+        self._pages = pages
+        self._table = table
+        self._after = after
+
+    def to_buffer(self) -> tuple[list[memoryview], list[int]]:
+        count = len(self._table)
+        if count > self._buffer_blocks:
             raise BufferTooSmallError
-        checksums = self._gather(table, range(len(table)), self.memory, after)
-        return split_blocks(self.memory, len(table), self._block_bytes), checksums
+        checksums = self._copy(range(count), self._buffer.memory)
+        return split_blocks(self._buffer.memory, count, self.block_bytes), checksums
 
-    def _gather_to_stage(
-        self,
-        table: PageTable,
-        after: Any,
-        positions: Sequence[int],
-        stage: StagingArea,
-        offset: int,
-    ) -> list[int]:
-        target = stage.array[offset : offset + len(positions) * self._block_bytes]
+    def to_stage(self, positions: Sequence[int], stage: StagingArea, offset: int) -> list[int]:
+        target = stage.array[offset : offset + len(positions) * self.block_bytes]
         if self._pages.can_use(stage):
-            return self._gather(table, positions, target, after)
+            return self._copy(positions, target)
         checksums = []
-        for first in range(0, len(positions), self._blocks):
-            some = positions[first : first + self._blocks]
-            checksums += self._gather(table, some, self.memory, after)
-            size = len(some) * self._block_bytes
-            target[first * self._block_bytes :][:size] = self.memory[:size]
+        for first in range(0, len(positions), self._buffer_blocks):
+            some = positions[first : first + self._buffer_blocks]
+            checksums += self._copy(some, self._buffer.memory)
+            size = len(some) * self.block_bytes
+            target[first * self.block_bytes :][:size] = self._buffer.memory[:size]
         return checksums
 
-    def _gather(
-        self, table: PageTable, positions: Sequence[int], target: Memory, after: Any
-    ) -> list[int]:
-        gathered = self._pages.gather(table[list(positions)], target, after)
+    def _copy(self, positions: Sequence[int], target: Memory) -> list[int]:
+        gathered = self._pages.gather(self._table[list(positions)], target, self._after)
         if gathered.non_finite_block is not None:
             raise NonFiniteError(positions[gathered.non_finite_block])
         checksums: list[int] = gathered.checksums.tolist()

@@ -10,8 +10,9 @@ from typing import Any
 import numpy as np
 
 from kvorum.client.engines.shared.floats import FloatFormat, has_non_finite
+from kvorum.client.engines.vllm.messages.transfers import SKIPPED_PAGE
 from kvorum.client.engines.vllm.transfer.layout import Layer, PageLayout
-from kvorum.client.engines.vllm.transfer.pages import SKIPPED_PAGE, Gathered, Memory, PageTable
+from kvorum.client.engines.vllm.transfer.pages import Gathered, Memory, PageTable
 from kvorum.client.lowlevel.in_place import ArenaReader, Checksums, Offsets
 from kvorum.core.checksum import FrameSums
 from kvorum.wire.connections.shared_memory import SharedMemory, StagingArea

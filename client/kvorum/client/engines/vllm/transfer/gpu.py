@@ -12,18 +12,19 @@ core: on a default event, on a stream, and inside a copy from memory that is not
 from __future__ import annotations
 
 import contextlib
+import copy
 import itertools
 import threading
 from collections import deque
 from collections.abc import Iterator
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, Self
 
 import numpy as np
 import numpy.typing as npt
 import torch
 import triton
 
-from kvorum.client.engines.vllm import releases
+from kvorum.client.engines.vllm.engine import releases
 from kvorum.client.engines.vllm.transfer import crc_tables, kernel
 from kvorum.client.engines.vllm.transfer.arenas import CHUNK_BYTES, RegisteredArenas
 from kvorum.client.engines.vllm.transfer.layout import PageLayout
@@ -97,6 +98,13 @@ class GpuPages:
         self._plans: dict[int, _Plan] = {}
         self._areas = PinnedAreas(self._device)
         self._arenas = RegisteredArenas(self._device, spare_bytes)
+
+    def with_layout(self, layout: PageLayout) -> Self:
+        """Return other pages of the device, with the same streams, buffers and registrations."""
+        other = copy.copy(self)
+        other.layout = layout
+        other._plans = {}  # noqa: SLF001  # of this class
+        return other
 
     @property
     def buffer_reason(self) -> str:
@@ -236,6 +244,7 @@ class GpuPages:
                     first,
                     len(addresses) * block_pages,
                     block_pages,
+                    self.layout.page_bytes // kernel.WORD_BYTES,
                     *launch.tensors,
                     IS_SAVE=direction.is_save,
                     **launch.constants,

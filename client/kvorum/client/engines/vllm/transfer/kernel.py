@@ -75,11 +75,11 @@ def move_pages(
     first_block: int,
     results_start: int,
     block_pages: int,
+    all_layers_words: int,
     layers: tl.tensor,
     shift_tables: tl.tensor,
     final_shifts: tl.tensor,
     IS_SAVE: tl.constexpr,
-    ALL_LAYERS_WORDS: tl.constexpr,
     PAGE_WORDS: tl.constexpr,
     LANES: tl.constexpr,
     UNIT: tl.constexpr,
@@ -97,7 +97,8 @@ def move_pages(
 
     `table` has the page numbers of all blocks of a transfer, of which `first_block` is the first in
     `buffer`. From `results_start` on it has two words for each block: the CRC, to which this adds,
-    and one that it makes non-zero if a number is not finite.
+    and one that it makes non-zero if a number is not finite. `all_layers_words` is the size of a
+    page over all layers. It is no constant, so that parts with fewer layers need no compilation.
 
     The pages are accessed in elements of the type `UNIT`, which also measure `PAGE_STRIDE`,
     `RUN` and `STRIDES`. `SIZES` and `STRIDES` have the innermost axis first.
@@ -115,7 +116,7 @@ def move_pages(
     paged = tl.multiple_of(tl.load(layers + 2 * layer).to(tl.pointer_type(UNIT)), ALIGNMENT)
     layer_start = tl.multiple_of(tl.load(layers + 2 * layer + 1), max(1, ALIGNMENT // 4))
     stored = buffer.to(tl.pointer_type(tl.uint32))
-    stored += (tl.program_id(0) * ALL_LAYERS_WORDS + layer_start) * block_pages
+    stored += (tl.program_id(0) * all_layers_words + layer_start) * block_pages
 
     sums = tl.zeros([LANES], tl.uint32)
     non_finite = tl.zeros([LANES], tl.uint32)
@@ -181,7 +182,6 @@ def plan_launches(
         final_shifts = crc_tables.multiply(layer_shifts[:, None], lane_shifts)
         arrays = places, np.array(shifts).view(np.int32), final_shifts.view(np.int32)
         constants = {
-            "ALL_LAYERS_WORDS": layout.page_bytes // WORD_BYTES,
             "PAGE_WORDS": page_words,
             "LANES": lanes,
             "num_warps": max(1, lanes // _LANES_PER_WARP),

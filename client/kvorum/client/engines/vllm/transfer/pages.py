@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any, Final, NamedTuple, Protocol, TypeAlias
+from typing import Any, NamedTuple, Protocol, TypeAlias
 
 import numpy as np
 import numpy.typing as npt
@@ -13,10 +13,7 @@ from kvorum.wire.connections.shared_memory import SharedMemory, StagingArea
 
 Memory: TypeAlias = npt.NDArray[np.uint8]
 PageTable: TypeAlias = npt.NDArray[np.int32]
-"""[block, position in the block]: the number of a page."""
-
-SKIPPED_PAGE: Final = -1
-"""In a load's `PageTable`: those bytes count for the checksum, but are written nowhere."""
+"""[block, position in the block]: the number of a page, or in a load `SKIPPED_PAGE`."""
 
 
 class Gathered(NamedTuple):
@@ -27,7 +24,7 @@ class Gathered(NamedTuple):
 
 
 class Pages(Protocol):
-    """One worker's KV. Thread-safe.
+    """One part of a worker's KV. All parts of a worker can use the same memory. Thread-safe.
 
     A transfer starts after the engine's work up to `after`, a result of `record_event`. It has
     ended when its method returns or raises.

@@ -12,7 +12,7 @@ from typing import Any, Final
 
 import torch
 
-from kvorum.client.engines.vllm import releases
+from kvorum.client.engines.vllm.engine import releases
 from kvorum.wire.connections.shared_memory import StagingArea
 
 _LOG: Final = logging.getLogger("vllm.kvorum")

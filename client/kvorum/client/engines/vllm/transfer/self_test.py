@@ -11,7 +11,8 @@ from typing import Final
 import numpy as np
 import torch
 
-from kvorum.client.engines.vllm.transfer.pages import SKIPPED_PAGE, Memory, Pages, PageTable
+from kvorum.client.engines.vllm.messages.transfers import SKIPPED_PAGE
+from kvorum.client.engines.vllm.transfer.pages import Memory, Pages, PageTable
 from kvorum.core.checksum import crc32c
 
 _BLOCKS: Final = 2

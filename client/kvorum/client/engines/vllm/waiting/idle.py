@@ -15,8 +15,8 @@ import socket
 from collections.abc import Callable
 from typing import Any, Final
 
+from kvorum.client.engines.vllm.engine.hooks import intercept
 from kvorum.client.engines.vllm.provenance.steps import Steps
-from kvorum.client.engines.vllm.weight_updates import intercept
 
 _WAIT_S: Final = 0.05
 """Time limits are checked only in steps."""

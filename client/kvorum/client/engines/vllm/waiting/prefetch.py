@@ -90,9 +90,10 @@ class Prefetch:
         """Whether so much is copied that its load can run beside the rest."""
         return len(self.copied) >= _HEAD_START * len(self.blocks)
 
-    def missing(self, first_index: int) -> list[LocatedBlock]:
-        """Return the blocks from an index of the prompt on that have not been copied."""
-        return [x for x in self.blocks if x.index >= first_index and x.key not in self.copied]
+    def missing(self, needed: Sequence[LocatedBlock]) -> list[LocatedBlock]:
+        """Return those of some blocks of the hit that it has yet to copy."""
+        keys = {block.key for block in self.blocks} - self.copied
+        return [block for block in needed if block.key in keys]
 
     def as_found(self, blocks: Sequence[LocatedBlock]) -> Sequence[LocatedBlock]:
         """Return blocks with their holders before the copy, which a later lookup has lost."""

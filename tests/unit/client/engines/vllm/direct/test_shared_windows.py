@@ -6,8 +6,8 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from kvorum.client.engines.vllm.direct import shared_windows
-from kvorum.client.engines.vllm.direct.shared_windows import SharedWindows
+from kvorum.client.engines.vllm.worker import shared_windows
+from kvorum.client.engines.vllm.worker.shared_windows import SharedWindows
 
 RANKS, SLOTS, WINDOW_BYTES = 3, 2, 4_099
 

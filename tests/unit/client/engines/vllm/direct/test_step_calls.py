@@ -1,6 +1,6 @@
 """What the direct route tells vLLM about its transfers."""
 
-from kvorum.client.engines.vllm.direct.step_calls import StepCalls
+from kvorum.client.engines.vllm.step_calls import StepCalls
 
 
 def test_a_step_need_not_wait_for_its_draft_model():

@@ -8,10 +8,10 @@ from kvorum.client import KeyExtras
 from kvorum.client.engines.shared.audit.evidence import Part
 from kvorum.client.engines.shared.audit.hit_blocks import HitBlocks, ids_of
 from kvorum.client.engines.shared.audit.sampler import AuditMode
-from kvorum.client.engines.vllm.auditor import Auditor
+from kvorum.client.engines.vllm.formats.row_audit import AuditedGroups, TierAudit
+from kvorum.client.engines.vllm.formats.row_store import Row, RowGroup, RowStore, Run
+from kvorum.client.engines.vllm.planning.auditor import Auditor
 from kvorum.client.engines.vllm.request_state import Audit, Contents, Lookup
-from kvorum.client.engines.vllm.tier.audit import AuditedGroups, TierAudit
-from kvorum.client.engines.vllm.tier.rows import Row, RowGroup, RowStore, Run
 from kvorum.core.audit.ledger import EngineRecord, EngineState, Ledger
 from kvorum.core.audit.stamps import Stamp
 from tests.sim.audits.cluster import Cluster, HostStore

@@ -5,7 +5,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from kvorum.client.engines.vllm import releases, routes
+from kvorum.client.engines.vllm.engine import releases
+from kvorum.client.engines.vllm.formats import choice as routes
 from kvorum.client.engines.vllm.tier import host_cache
 from kvorum.core.errors import InvalidArgumentError
 from tests.engines.environments import ROOT

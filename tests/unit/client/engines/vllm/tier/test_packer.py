@@ -5,10 +5,17 @@ from types import SimpleNamespace
 import pytest
 
 from kvorum.client.engines.shared.request_params import RequestParams
+from kvorum.client.engines.vllm.formats.row_store import (
+    Names,
+    Row,
+    RowGroup,
+    RowStore,
+    Run,
+    StoredRows,
+)
 from kvorum.client.engines.vllm.provenance.origins import salt_hashes
 from kvorum.client.engines.vllm.tier.host_keys import HostKeys
 from kvorum.client.engines.vllm.tier.packer import Packer
-from kvorum.client.engines.vllm.tier.rows import Names, Row, RowGroup, RowStore, Run, StoredRows
 from tests.integration.vllm.fake_offloading import FakeContext, FakeHostCache
 from tests.integration.vllm.fakes import PAGE_TOKENS, FakeRequest
 

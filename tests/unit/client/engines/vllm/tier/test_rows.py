@@ -3,7 +3,7 @@
 from types import SimpleNamespace
 
 from kvorum.client import Hit
-from kvorum.client.engines.vllm.tier.rows import Row, RowGroup, RowStore
+from kvorum.client.engines.vllm.formats.row_store import Row, RowGroup, RowStore
 from kvorum.core.keys import KeyExtras
 
 

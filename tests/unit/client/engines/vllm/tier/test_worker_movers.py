@@ -2,8 +2,8 @@
 
 import pytest
 
+from kvorum.client.engines.vllm.formats.row_store import Names, Row
 from kvorum.client.engines.vllm.tier.mover import Move, MoveKind, MoveResult
-from kvorum.client.engines.vllm.tier.rows import Names, Row
 from kvorum.client.engines.vllm.tier.shares import Share
 from kvorum.client.engines.vllm.tier.worker_movers import ShareFile, WorkerMovers
 from kvorum.core.errors import InvalidArgumentError

@@ -1,1 +1,0 @@
-"""The direct route: each rank copies between vLLM's KV cache and the cluster."""

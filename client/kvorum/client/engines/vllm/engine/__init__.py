@@ -1,0 +1,1 @@
+"""What the connector uses of vLLM: its releases, objects and ranks."""

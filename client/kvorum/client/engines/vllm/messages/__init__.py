@@ -1,0 +1,1 @@
+"""The messages between the scheduler and the workers, which vLLM carries."""

@@ -1,0 +1,1 @@
+"""The worker side: moves one rank's pages to and from the cluster."""
