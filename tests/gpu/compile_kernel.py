@@ -38,10 +38,11 @@ def main():
     layout = PageLayout([as_tensor(layer)], 2, {layer.ctypes.data: FORMATS["bfloat16"]})
     (launch,) = kernel.plan_launches(layout, 8, to_device)
     buffer, table = to_device(np.uint8([])), to_device(np.int32([]))
+    words = layout.page_bytes // kernel.WORD_BYTES
     for capability in CAPABILITIES:
         use_driver(capability)
         for is_save in (False, True):
-            arguments = buffer, table, 0, 8, 8, *launch.tensors
+            arguments = buffer, table, 0, 8, 8, words, *launch.tensors
             compiled = kernel.move_pages.warmup(
                 *arguments, grid=(1, 1), IS_SAVE=is_save, **launch.constants
             )

@@ -22,11 +22,11 @@ LLAMA_TOKEN_BYTES = 4 << 10
 
 
 class Kind(NamedTuple):
-    """A model type of transformers, its settings, the connector's route, and vLLM's flags."""
+    """A model type of transformers, its settings, the connector's format, and vLLM's flags."""
 
     model_type: str
     config: dict
-    route: str
+    stored_format: str
     flags: tuple[str, ...] = ()
 
     def save(self, directory):
@@ -42,8 +42,8 @@ class Kind(NamedTuple):
 
 
 KINDS = {
-    "llama": Kind("llama", _LLAMA, "direct"),
-    "fp8": Kind("llama", _LLAMA, "direct", ("--kv-cache-dtype=fp8",)),
+    "llama": Kind("llama", _LLAMA, "blocks"),
+    "fp8": Kind("llama", _LLAMA, "blocks", ("--kv-cache-dtype=fp8",)),
     "deepseek": Kind(
         "deepseek_v3",
         {
@@ -56,7 +56,7 @@ KINDS = {
             "v_head_dim": 128,
             "first_k_dense_replace": 4,  # no layer has experts
         },
-        "direct",
+        "blocks",
     ),
     "windows": Kind(
         "gemma3_text",
@@ -66,7 +66,7 @@ KINDS = {
             "query_pre_attn_scalar": 128,
             "sliding_window": 1_024,
         },
-        "tier",
+        "rows",
     ),
     "gpt_oss": Kind(
         "gpt_oss",
@@ -79,7 +79,7 @@ KINDS = {
             "num_experts_per_tok": 4,
             "max_position_embeddings": 131_072,  # that of its YaRN
         },
-        "tier",
+        "rows",
     ),
     "qwen3_5": Kind(
         "qwen3_5_text",
@@ -91,7 +91,7 @@ KINDS = {
             "linear_num_key_heads": 4,
             "linear_num_value_heads": 8,
         },
-        "tier",
+        "rows",
         ("--gdn-prefill-backend=triton",),  # FlashInfer would compile its kernel for minutes
     ),
     "nemotron_h": Kind(
@@ -105,6 +105,6 @@ KINDS = {
             "n_groups": 1,
             "chunk_size": 128,
         },
-        "tier",
+        "rows",
     ),
 }

@@ -168,4 +168,4 @@ def test_doctor_passes(doctors, name):
     assert report["passed"], text
     # The doctor only warns if the model's rounding could hide wrong KV.
     assert not DOCTOR_CHECKS & {one["check"] for one in problems}, text
-    assert report["vllm"]["route"] == KINDS[name].route
+    assert report["vllm"]["format"] == KINDS[name].stored_format

@@ -15,8 +15,9 @@ import torch
 from kvorum.client import Client, KeyExtras
 from kvorum.client.engines.shared.settings import ConnectorSettings
 from kvorum.client.engines.vllm.engine.ranks import Position
-from kvorum.client.engines.vllm.messages.transfers import Load, Save
+from kvorum.client.engines.vllm.messages.transfers import Load, PromptBlocks, Save, Segment
 from kvorum.client.engines.vllm.transfer import arenas, gpu, pinning
+from kvorum.client.engines.vllm.worker.context import Part
 from kvorum.client.engines.vllm.worker.worker import Worker
 from kvorum.client.lowlevel import access
 from kvorum.tools.local.cluster import LocalCluster, LocalSettings
@@ -59,7 +60,7 @@ class Rank:
         settings = ConnectorSettings.parse({"endpoints": cluster.endpoints, "host": "host-0"})
         self.client = settings.open_client(session.fingerprint)
         access.locate_parts(self.client)
-        self.worker = Worker(settings, self.pages, session, BLOCK, Position(0, 0), formats={})
+        self.worker = Worker(settings, {0: [Part(self.pages, 1, {})]}, session, Position(0, 0))
         self.prompt = np.arange(BLOCKS * BLOCK, dtype=np.uint32)
         self._ids = itertools.count()
 
@@ -71,7 +72,8 @@ class Rank:
         eventually(lambda: self.pages.loads_whole_hits or self.pages.buffer_reason)
 
     def save(self):
-        self.worker.start_save(Save(next(self._ids), self.prompt, KeyExtras(), 0, [*SAVED], 30.0))
+        segment = Segment(0, 1, SAVED.tolist(), PromptBlocks(self.prompt, KeyExtras(), 0))
+        self.worker.start_save(Save(next(self._ids), [segment], 30.0))
         self.worker.finish_saves()
         return self.worker.take_results()[0].saves[0].is_stored
 
@@ -81,7 +83,7 @@ class Rank:
         assert len(hit.blocks) == BLOCKS
         for layer in self.layers:
             layer[LOADED] = 0
-        self.worker.start_load(Load("request", hit, 0, LOADED.tolist(), 10.0))
+        self.worker.start_load(Load("request", [Segment(0, 1, LOADED.tolist(), hit)], 10.0))
         (result,) = eventually(lambda: self.worker.take_results()[0].loads)
         found, expected = (stored_blocks(self.layers, at[:, None]) for at in (LOADED, SAVED))
         np.testing.assert_array_equal(found[: result.pages], expected[: result.pages])

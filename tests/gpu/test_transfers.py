@@ -12,8 +12,9 @@ import torch
 from torch.utils._python_dispatch import TorchDispatchMode
 
 from kvorum.client.engines.shared.floats import FORMATS
+from kvorum.client.engines.vllm.messages.transfers import SKIPPED_PAGE
 from kvorum.client.engines.vllm.transfer import gpu
-from kvorum.client.engines.vllm.transfer.pages import SKIPPED_PAGE
+from kvorum.client.engines.vllm.transfer.layout import PageLayout
 from kvorum.client.engines.vllm.transfer.self_test import find_fault
 from kvorum.core.checksum import crc32c
 from tests.gpu.devices import (  # noqa: F401  # fixtures
@@ -67,6 +68,23 @@ def test_blocks_are_layers_of_pages_and_have_the_checksums_of_the_cpu(
     checksums = pages.load(memory, order * expected.shape[1], loaded, pages.record_event())
     assert checksums.tolist() == checksums_of(expected[order])
     np.testing.assert_array_equal(stored_blocks(layers, np.arange(PAGES)[:, None]), all_pages)
+
+
+def test_groups_with_other_layers_and_block_sizes_share_the_streams(open_pages):
+    attention, state = MODELS["tokens outside heads"](), [random_layer((300,))]
+    pages = open_pages(attention)
+    state_pages = pages.with_layout(PageLayout(state, PAGES, {}))
+    groups = [
+        (pages, attention, SAVED),
+        (state_pages, state, SAVED[:, :1]),
+        (pages, attention, SAVED[:1, 1:]),
+    ]
+    for own, layers, table in groups:
+        expected = stored_blocks(layers, table)
+        memory = own.allocate(expected.nbytes)
+        gathered = own.gather(table, memory, own.record_event())
+        np.testing.assert_array_equal(memory, expected.ravel())
+        assert gathered.checksums.tolist() == checksums_of(expected)
 
 
 @gpu_only

@@ -13,7 +13,6 @@ import contextlib
 import math
 import random
 import secrets
-import shutil
 import tempfile
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -59,7 +58,6 @@ _RATE_BYTES_MIN: Final = 32 << 20
 """The time of a smaller transfer is mostly the fixed cost of a request."""
 _RATE_MIN: Final = 1e6
 """The lowest that `kvorum plan` accepts."""
-_SHARED_MEMORY: Final = Path("/dev/shm")  # noqa: S108  # where vLLM creates its host cache
 _REPORT: Final = "run the engine without Kvorum, and report this output"
 
 
@@ -190,9 +188,6 @@ def temporary_options(
             # Break-even would skip the loads that are to be checked; `_rates` compares instead.
             yield options | {"namespace": namespace, "ttl_s": _TTL, "break_even": False}
     finally:
-        # An engine that was killed while it started leaves its host cache, and that one's lock.
-        for file in _SHARED_MEMORY.glob(f"*vllm_offload_{namespace}*"):
-            file.unlink(missing_ok=True)
         findings.append(_delete(setup, namespace, progress))
 
 
@@ -276,10 +271,8 @@ class _Check:
             self._add(log_finding(line))
 
     def _store(self, engine: Engine) -> None:
-        route, block_tokens = engine.fields["route"], int(engine.fields["block_tokens"])
-        self._figures.update(route=route, start_line=engine.start_line)
-        shared = format_size(shutil.disk_usage(_SHARED_MEMORY).total)
-        self._add(Finding("route", "ok", f"{route}; {_SHARED_MEMORY} has {shared}"))
+        block_tokens = int(engine.fields["block_tokens"])
+        self._figures.update(format=engine.fields["format"], start_line=engine.start_line)
         self._add(Finding("start", "ok", engine.start_line))
         blocks_max = (engine.max_model_len - _TAIL_TOKENS - 1) // block_tokens
         if blocks_max < 1:
@@ -359,15 +352,7 @@ class _Check:
         hits += [engine.probe(one.tokens) for one in burst]
 
         last, detail, is_whole = self._send(engine, [longest], 1)
-        limit = int(engine.fields.get("longest_hit", engine.max_model_len))
-        is_limited = limit < longest.hit_tokens and last[0].cached_tokens > limit // 2
-        if is_limited:
-            remedy = f"raise cpu_bytes_to_use: the host cache restores at most {limit} tokens"
-        self._add(
-            finding(
-                "longest prompt", detail, passes=is_whole, remedy=remedy, is_fatal=not is_limited
-            )
-        )
+        self._add(finding("longest prompt", detail, passes=is_whole, remedy=remedy))
         return [first, *hits, *last]
 
     def _audit(self, engine: Engine) -> None:
