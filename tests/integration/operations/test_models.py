@@ -12,8 +12,8 @@ from tests.integration.operations.observed import http_get
 from tests.integration.support.settling import eventually
 from tests.integration.support.supply import status_json
 from tests.integration.support.usage import admin_token, flush
-from tests.integration.vllm.both_routes import engines
-from tests.integration.vllm.direct_engine import tokens
+from tests.integration.vllm.fake_engine import tokens
+from tests.integration.vllm.fleets import engines
 from tests.integration.vllm.time_limits import long_time_limits  # noqa: F401  # a fixture
 
 pytestmark = pytest.mark.slow
@@ -26,13 +26,13 @@ def kvorum(cluster, *arguments):
     return run([*arguments, "--endpoints", cluster.endpoints[0]])
 
 
-def test_totals_outlast_a_restart_and_health_needs_a_host(tmp_path, capsys):
+def test_totals_outlast_a_restart_and_health_needs_a_host(capsys):
     with (
         LocalCluster(SINGLE) as cluster,
-        engines("direct", cluster.endpoints, tmp_path, "m") as start,
+        engines("blocks", cluster.endpoints, "m") as start,
     ):
         engine = start()
-        assert [engine.serve(PROMPT) for _ in range(2)] == [0, 512]
+        assert [engine.serve_cold(PROMPT) for _ in range(2)] == [0, 512]
         flush(engine.side.client)
         status = status_json(cluster, capsys)
         (before,) = status["models"]
@@ -68,9 +68,9 @@ def test_health_names_the_engines_whose_token_is_refused(tmp_path, capsys, monke
         token_file = tmp_path / "team.token"
         assert kvorum(cluster, "tenant", "add", "team", "--output", str(token_file)) == 0
         options = {"token_file": str(token_file), "host": None}
-        with engines("direct", cluster.endpoints, tmp_path, "coder", **options) as start:
+        with engines("blocks", cluster.endpoints, "coder", **options) as start:
             engine = start()
-            engine.serve(PROMPT)
+            engine.serve_cold(PROMPT)
             eventually(
                 lambda: any(x["engines"]["serving"] for x in status_json(cluster, capsys)["models"])
             )
@@ -80,9 +80,9 @@ def test_health_names_the_engines_whose_token_is_refused(tmp_path, capsys, monke
             assert "refuse the token of 1 of 1 engines of coder" in problems[0]
 
 
-def test_a_served_name_of_two_namespaces_is_refused(tmp_path, capsys):
+def test_a_served_name_of_two_namespaces_is_refused(capsys):
     with LocalCluster(SINGLE) as cluster:
-        with engines("direct", cluster.endpoints, tmp_path, "coder") as start:
+        with engines("blocks", cluster.endpoints, "coder") as start:
             for name in ("first", "second"):
                 flush(start(namespace=name).side.client)
         assert kvorum(cluster, "namespace", "delete", "coder", "--yes") == 2

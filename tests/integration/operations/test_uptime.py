@@ -37,8 +37,8 @@ from tests.integration.hosts.fleet import MIB, MODEL, is_restored, new_fleet, pr
 from tests.integration.operations.census import sitecustomize
 from tests.integration.support.prompts import TIMEOUT_S, store
 from tests.integration.support.settling import eventually
-from tests.integration.vllm import both_routes
-from tests.integration.vllm.direct_engine import tokens
+from tests.integration.vllm import fleets
+from tests.integration.vllm.fake_engine import tokens
 from tests.integration.vllm.time_limits import (  # noqa: F401  # fixtures
     long_load_limit,
     long_time_limits,
@@ -86,17 +86,17 @@ class Visitors(contextlib.ExitStack):
                 peer.sendall(b"\xff" * (0, 10, 200)[number % 3])
 
     def visit_engines(self) -> None:
-        """vLLM's connector starts on one of its routes, serves a request twice, and stops."""
-        route = ("direct", "tier")[next(self._numbers) % 2]
+        """vLLM's connector starts with either format, serves a request twice, and stops."""
+        kind = ("blocks", "windows")[next(self._numbers) % 2]
         options = {f"tls_{name}": str(path) for name, path in self._tls_files.items()}
         options["token_file"] = str(self._token_file)
-        with both_routes.engines(
-            route, self.cluster.endpoints, self._directory, model=route,
+        with fleets.engines(
+            kind, self.cluster.endpoints, model=kind,
             request_params=True, shared_contexts=True, **options,
         ) as start:  # fmt: skip
             engine = start()
             for _ in range(2):
-                engine.serve(tokens(300, "prompt"))
+                engine.serve_cold(tokens(300, "prompt"))
 
     def visit_hosts(self) -> None:
         """A host node with a new name joins, exchanges a prompt each way, and leaves."""

@@ -1,13 +1,13 @@
 """Fakes of vLLM's KV events and of a cache that publishes them, and models of routers' indexes.
 
-This module is a `VllmEvents`. tests/engines/vllm/test_tier_fakes.py compares it with vLLM's.
+This module is a `VllmEvents`. tests/engines/vllm/test_fakes.py compares it with vLLM's.
 """
 
 from collections import Counter, defaultdict
 
 import msgspec
 
-from tests.integration.vllm.fakes import PAGE_TOKENS
+from tests.integration.vllm.fakes import FULL, PAGE_TOKENS
 
 MEDIUM_CPU = "CPU"
 MEDIUM_GPU = "GPU"
@@ -76,13 +76,13 @@ class FakeEventPool:
 
 
 class FakeEventCache:
-    """The part of a `KVCacheManager` that publishes events. `windows` is by group."""
+    """The part of a `KVCacheManager` that publishes events. `groups` have their kinds."""
 
-    def __init__(self, windows=(None,)):
+    def __init__(self, groups=(FULL,)):
         self.block_pool = FakeEventPool()
         self.kv_cache_event_metadata = [
-            ("sliding_window", rows * PAGE_TOKENS) if rows else ("full_attention", None)
-            for rows in windows
+            ("full_attention", None) if kind == FULL else ("sliding_window", kind)
+            for kind in groups
         ]
 
     def take_events(self):

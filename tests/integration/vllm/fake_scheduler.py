@@ -6,7 +6,7 @@ tests/engines/vllm/test_fakes.py checks that the real one makes the same calls i
 from types import SimpleNamespace
 from typing import NamedTuple
 
-from tests.integration.vllm.fakes import PAGE_TOKENS, FakeCache, FakeStep, Status
+from tests.integration.vllm.fakes import PAGE_TOKENS, STATE, FakeCache, FakeStep, Status
 
 
 class StepOutput(NamedTuple):
@@ -16,14 +16,18 @@ class StepOutput(NamedTuple):
     finished_recving: set[str]
     invalid_block_ids: set[int]
     kv_connector_worker_meta: object
+    failed_recving: frozenset[str] = frozenset()
 
 
 class FakeScheduler:
-    """Serves requests in the order of their arrival, and at most `step_tokens` in a step."""
+    """Serves requests in the order of their arrival, and at most `step_tokens` in a step.
 
-    def __init__(self, connector, pages, step_tokens):
+    `cache_options` are those of `FakeCache`.
+    """
+
+    def __init__(self, connector, pages, step_tokens, **cache_options):
         self.connector = connector
-        self.kv_cache_manager = FakeCache(pages)
+        self.kv_cache_manager = FakeCache(pages, **cache_options)
         self.pause_state = SimpleNamespace(name="UNPAUSED")
         self.requests = {}
         """Those that are unfinished, or whose pages a load may still write."""
@@ -50,13 +54,19 @@ class FakeScheduler:
         if not self._continue_running(scheduled):
             self._admit_waiting(scheduled)
         step = FakeStep(scheduled, self.kv_cache_manager)
+        self.kv_cache_manager.boundary_state_offloads = {}
         step.kv_connector_metadata = self.connector.build_connector_meta(step)
         for request_id, tokens in scheduled.items():
             self.requests[request_id].num_computed_tokens += tokens
         return step
 
     def update_from_output(self, _step, output):
-        self._truncate_failed_loads(output.invalid_block_ids)
+        if output.invalid_block_ids:
+            self._truncate_failed_loads(output.invalid_block_ids)
+        for request in self.waiting:
+            if request.request_id in output.failed_recving:
+                request.num_computed_tokens = 0
+                self.failed_recving_kv_req_ids.add(request.request_id)
         for request_id, tokens in output.sampled.items():
             request = self.requests.get(request_id)
             if request and not request.is_finished():
@@ -91,7 +101,16 @@ class FakeScheduler:
         self.waiting.insert(0, request)
 
     def _next_tokens(self, request, computed, scheduled):
-        return min(request.num_tokens - computed, self._step_tokens - sum(scheduled.values()))
+        end = min(request.num_tokens, computed + self._step_tokens - sum(scheduled.values()))
+        prefill_end = max(request.num_prompt_tokens, request.num_tokens - 1)
+        if STATE in self.kv_cache_manager.groups and computed < prefill_end:
+            # State exists only where a step ends.
+            stops = request.num_tokens - 1, request.shared_prefix_boundary
+            if end < prefill_end:
+                end = max(computed, end - end % PAGE_TOKENS)
+            aligned = (stop - stop % PAGE_TOKENS for stop in stops)
+            end = min((stop for stop in aligned if computed < stop < end), default=end)
+        return end - computed
 
     def _continue_running(self, scheduled):
         """Return whether that has preempted a request."""
@@ -118,12 +137,14 @@ class FakeScheduler:
                 continue
             hit, local, external = None, 0, 0
             if not request.num_computed_tokens:
-                hit, local = cache.get_computed_blocks(request)
+                hit, local, request.shared_prefix_boundary = cache.get_computed_blocks(request)
                 external, _ = self.connector.get_num_new_matched_tokens(request, local)
                 if external is None:
                     continue
             computed = request.num_computed_tokens + local + external
             tokens = 0 if external else self._next_tokens(request, computed, scheduled)
+            if not (tokens or external):
+                return
             new_pages = cache.allocate_slots(
                 request,
                 tokens,

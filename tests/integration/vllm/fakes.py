@@ -16,6 +16,9 @@ import numpy as np
 PAGE_TOKENS = 16
 """As on a GPU. With the CPU's 128, a page would be a whole block of Kvorum."""
 
+FULL, STATE = "full attention", "recurrent state"
+"""Kinds of KV cache groups. Any other is the number of tokens in a sliding window."""
+
 _REQUEST_IDS = itertools.count()
 
 
@@ -130,7 +133,7 @@ class FakePage:
 
     block_id: int
     ref_cnt: int = 0
-    block_hash: bytes | None = None
+    block_hash: tuple[bytes, int] | None = None
 
 
 class FakeBlockPool:
@@ -171,23 +174,35 @@ class FakeBlockPool:
 
 @dataclass
 class FakeBlocks:
-    """A `KVCacheBlocks` with one group."""
+    """A `KVCacheBlocks`: the pages of each group."""
 
-    pages: list[FakePage]
+    tables: list[list[FakePage]]
 
     def get_block_ids(self):
-        return ([page.block_id for page in self.pages],)
+        return tuple([page.block_id for page in table] for table in self.tables)
 
 
 class FakeCache:
-    """A `KVCacheManager` with one group of full attention, and prefix caching."""
+    """A `KVCacheManager` with prefix caching, whose `groups` share one pool.
 
-    def __init__(self, pages, page_tokens=PAGE_TOKENS):
+    A request has page 0 in place of those before its window, and of all states but its latest two.
+    `retention_tokens` is the `prefix_cache_retention_interval`.
+
+    Attributes:
+        boundary_state_offloads: by request id, the group, page and position of each state that has
+            got a hash. The scheduler takes them in each step.
+    """
+
+    def __init__(self, pages, page_tokens=PAGE_TOKENS, groups=(FULL,), retention_tokens=0):
         self.block_pool = FakeBlockPool(pages)
+        self.groups = groups
+        self.boundary_state_offloads = {}
         self._page_tokens = page_tokens
+        self._retention_tokens = retention_tokens
+        self._null = self.block_pool.blocks[0]
         self._tables = {}
         self._hashed_pages = {}
-        self._by_age = []
+        self._by_age = {}
         """The pages in the order in which they got a hash. Of equal ones, the first is hit."""
 
     @property
@@ -195,11 +210,22 @@ class FakeCache:
         return 1 - self.block_pool.get_num_free_blocks() / (len(self.block_pool.blocks) - 1)
 
     def get_computed_blocks(self, request):
-        """Return the pages and the tokens of a request's hit, which excludes its last token."""
+        """Return the pages and tokens of a hit without the last token, and its prefix boundary."""
         cached = {page.block_hash: page for page in reversed(self._by_age)}
         usable = request.block_hashes[: (request.num_tokens - 1) // self._page_tokens]
-        hit = [cached[key] for key in itertools.takewhile(cached.__contains__, usable)]
-        return FakeBlocks(hit), len(hit) * self._page_tokens
+        found = [[cached.get((key, at)) for key in usable] for at in range(len(self.groups))]
+        full = [table for table, kind in zip(found, self.groups, strict=True) if kind == FULL]
+        shared = min((len([*itertools.takewhile(bool, x)]) for x in full), default=len(usable))
+        for count in range(shared, -1, -1):
+            firsts = [self._first_page(kind, count * self._page_tokens) for kind in self.groups]
+            hit = [
+                [self._null] * first + table[first:count]
+                for first, table in zip(firsts, found, strict=True)
+            ]
+            if all(map(all, hit)):
+                break
+        boundary = shared if full and shared > count else 0
+        return FakeBlocks(hit), count * self._page_tokens, boundary * self._page_tokens
 
     def allocate_slots(
         self,
@@ -211,41 +237,62 @@ class FakeCache:
         delay_cache_blocks=False,
     ):
         """Return the new pages for a request's next tokens; None if there is no room."""
-        hit = new_computed_blocks.pages if new_computed_blocks else []
         computed = request.num_computed_tokens + num_new_computed_tokens
         computed += num_external_computed_tokens
-        table = self._tables.get(request.request_id, []) + hit
-        missing = max(0, -(-(computed + num_new_tokens) // self._page_tokens) - len(table))
-        if missing + sum(not page.ref_cnt for page in hit) > self.block_pool.get_num_free_blocks():
+        count = -(-(computed + num_new_tokens) // self._page_tokens)
+        own = self.get_blocks(request.request_id).tables
+        hit = new_computed_blocks.tables if new_computed_blocks else [[] for _ in own]
+        tables, reused = [], []
+        for kind, table, pages in zip(self.groups, own, hit, strict=True):
+            first = self._first_page(kind, computed)
+            self._free_before(table, first)
+            kept = [*table, *pages][first:]
+            reused += [page for page in pages[first:] if page is not self._null]
+            new = [None] * (count - first - len(kept))
+            if kind == STATE:
+                new[:-1] = [self._null] * len(new[:-1])
+            tables.append([self._null] * first + kept + new)
+        missing = sum(table.count(None) for table in tables)
+        pool = self.block_pool
+        if missing + sum(not page.ref_cnt for page in reused) > pool.get_num_free_blocks():
             return None
-        self.block_pool.touch(hit)
-        self._hashed_pages.setdefault(request.request_id, len(hit))
-        first_new = len(table)
-        if num_external_computed_tokens:  # the result omits the pages of a load
-            first_new = -(-computed // self._page_tokens)
-        table += self.block_pool.get_new_blocks(missing)
-        self._tables[request.request_id] = table
+        pool.touch(reused)
+        self._hashed_pages.setdefault(request.request_id, len(hit[0]))
+        tables = [[page or pool.get_new_blocks(1)[0] for page in table] for table in tables]
+        self._tables[request.request_id] = tables
         if not delay_cache_blocks:
             self.cache_blocks(request, min(computed + num_new_tokens, request.num_tokens))
-        return FakeBlocks(table[first_new:])
+        # The result omits the pages of a load.
+        first_new = count if num_external_computed_tokens else len(own[0]) + len(hit[0])
+        return FakeBlocks([table[first_new:] for table in tables])
 
     def cache_blocks(self, request, num_computed_tokens):
         """Give the complete pages their hashes, whether or not a step has written them."""
-        table, end = self._tables[request.request_id], num_computed_tokens // self._page_tokens
-        for at in range(self._hashed_pages[request.request_id], end):
-            table[at].block_hash = request.block_hashes[at]
-            self._by_age = [page for page in self._by_age if page is not table[at]] + [table[at]]
-            self._hashed_pages[request.request_id] = at + 1
+        name, end = request.request_id, num_computed_tokens // self._page_tokens
+        for at in range(self._hashed_pages[name], end):
+            for group, kind in enumerate(self.groups):
+                page = self._tables[name][group][at]
+                if page is self._null or not self._is_retained(request, kind, at):
+                    continue
+                page.block_hash = request.block_hashes[at], group
+                self._by_age.pop(page, None)
+                self._by_age[page] = None
+                if kind == STATE:
+                    offer = group, page.block_id, (at + 1) * self._page_tokens
+                    self.boundary_state_offloads.setdefault(name, []).append(offer)
+            self._hashed_pages[name] = at + 1
 
     def get_blocks(self, request_id):
-        return FakeBlocks(self._tables.get(request_id, []))
+        return FakeBlocks(self._tables.get(request_id) or [[] for _ in self.groups])
 
     def get_block_ids(self, request_id):
         return self.get_blocks(request_id).get_block_ids()
 
     def free(self, request):
         self._hashed_pages.pop(request.request_id, None)
-        self.block_pool.free_blocks(reversed(self._tables.pop(request.request_id, [])))
+        self.boundary_state_offloads.pop(request.request_id, None)
+        for table in self._tables.pop(request.request_id, []):
+            self._free_before(table, len(table))
 
     def evict_blocks(self, page_ids):
         for page_id in page_ids:
@@ -257,6 +304,30 @@ class FakeCache:
         self.evict_blocks(range(len(self.block_pool.blocks)))
         return True
 
+    def _first_page(self, kind, computed_tokens):
+        return first_needed_token(kind, computed_tokens) // self._page_tokens
+
+    def _free_before(self, table, end):
+        self.block_pool.free_blocks(x for x in reversed(table[:end]) if x is not self._null)
+        table[:end] = [self._null] * len(table[:end])
+
+    def _is_retained(self, request, kind, number):
+        """Return whether a hit that the cache keeps needs a page."""
+        interval, size = self._retention_tokens, self._page_tokens
+        if kind == FULL or interval is None:
+            return True
+        ends = [request.num_prompt_tokens - 1, request.shared_prefix_boundary]
+        if interval:
+            ends.append((number * size // interval + 1) * interval)
+        return any(self._first_page(kind, end - end % size) <= number < end // size for end in ends)
+
+
+def first_needed_token(kind, computed_tokens):
+    """Return the first token whose KV or state a group needs to compute the next one."""
+    if kind == FULL:
+        return 0
+    return max(0, computed_tokens - 1 if kind == STATE else computed_tokens - kind + 1)
+
 
 class FakeStep:
     """A `SchedulerOutput`. `scheduled` has the tokens to compute, by request id."""
@@ -264,7 +335,9 @@ class FakeStep:
     def __init__(self, scheduled, cache=None):
         self.num_scheduled_tokens = scheduled
         self.total_num_scheduled_tokens = sum(scheduled.values())
-        self.kv_connector_block_state = cache
+        self.kv_connector_block_state = cache and SimpleNamespace(
+            get_block_ids=cache.get_block_ids, boundary_state_offloads=cache.boundary_state_offloads
+        )
         self.kv_connector_metadata = None
 
 

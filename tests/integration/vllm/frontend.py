@@ -43,7 +43,7 @@ class Frontend(HTTPServer):
     def run(self, body):
         """Serve a request without the engine's own caches, and return its cached tokens."""
         fields = {name: body[name] for name in ("cache_salt", "kv_transfer_params") if name in body}
-        return self.engine.serve(render(body), **fields)
+        return self.engine.serve_cold(render(body), **fields)
 
 
 class _Handler(BaseHTTPRequestHandler):

@@ -1,4 +1,4 @@
-"""The account of prompt tokens and the served names, from both routes to the commands."""
+"""The account of prompt tokens and the served names, from both formats to the commands."""
 
 import itertools
 import json
@@ -13,8 +13,8 @@ from kvorum.core.fingerprint import opaque_fingerprint
 from tests.integration.support.settling import eventually
 from tests.integration.support.supply import status_json
 from tests.integration.support.usage import flush
-from tests.integration.vllm.both_routes import engines
-from tests.integration.vllm.direct_engine import tokens
+from tests.integration.vllm.fake_engine import tokens
+from tests.integration.vllm.fleets import engines
 from tests.integration.vllm.test_origins import delete
 
 HIT = 512
@@ -25,15 +25,15 @@ ASK = {"kvorum": {"account": True}}
 def account_of(engine, prompt, *, is_warm=False, params=ASK, **fields):
     if not is_warm:
         engine.side.provenance.origins.invalidate_all()
-    request = engine.submit(prompt, kv_transfer_params=params, **fields)
-    engine.engine.settle()
+    request = engine.add(prompt, kv_transfer_params=params, **fields)
+    engine.settle()
     return request.response["kvorum"]["account"]
 
 
-@pytest.mark.parametrize("route", ["direct", "tier"])
-def test_each_token_is_counted_once_under_its_model(route, shared_cluster, tmp_path, capsys):
+@pytest.mark.parametrize("kind", ["blocks", "windows"])
+def test_each_token_is_counted_once_under_its_model(kind, shared_cluster, capsys):
     model, salt = f"Team/{secrets.token_hex(4)}", {"cache_salt": "mine"}
-    with engines(route, shared_cluster.endpoints, tmp_path, model) as start:
+    with engines(kind, shared_cluster.endpoints, model) as start:
         engine = start()
         assert account_of(engine, PROMPT, **salt) == {"new": HIT + 1}
         assert account_of(engine, PROMPT, **salt) == {"memory": HIT, "new": 1}
@@ -79,11 +79,11 @@ def lease_all_memory(cluster, host):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("route", ["direct", "tier-full"])
-def test_a_remote_hit_without_room_at_home_is_evicted(route, tmp_path):
+@pytest.mark.parametrize("kind", ["blocks", "full rows"])
+def test_a_remote_hit_without_room_at_home_is_evicted(kind):
     with (
         LocalCluster(LocalSettings(zones=1, hosts=2, memory_bytes=16 << 20)) as cluster,
-        engines(route, cluster.endpoints, tmp_path) as start,
+        engines(kind, cluster.endpoints) as start,
     ):
         writer, reader = start(host="host-1"), start()
         assert account_of(writer, PROMPT, cache_salt="mine") == {"new": HIT + 1}

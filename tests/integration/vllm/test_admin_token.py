@@ -10,8 +10,8 @@ from kvorum.client.transport.rpc import ChannelPool
 from tests.integration.support.settling import eventually
 from tests.integration.support.usage import admin_token
 from tests.integration.support.values import OPAQUE
-from tests.integration.vllm import both_routes
-from tests.integration.vllm.direct_engine import tokens
+from tests.integration.vllm import fleets
+from tests.integration.vllm.fake_engine import tokens
 
 PROMPT = tokens(513, "ann")
 
@@ -35,15 +35,15 @@ def contacted_hosts(shared_cluster, monkeypatch):
     return watch
 
 
-def test_commands_for_a_tenant(shared_cluster, contacted_hosts, tmp_path, capsys):
+def test_commands_for_a_tenant(shared_cluster, contacted_hosts, capsys):
     def kvorum(*words):
         endpoints, token = ",".join(shared_cluster.endpoints), admin_token(shared_cluster)
         flags = f"--endpoints={endpoints}", f"--admin-token={token}", "--tenant=default", "--json"
         return run([*words, *flags]), json.loads(capsys.readouterr().out)
 
-    with both_routes.engines("direct", shared_cluster.endpoints, tmp_path) as start:
+    with fleets.engines("blocks", shared_cluster.endpoints) as start:
         engine = start()
-        engine.serve(PROMPT, kv_transfer_params={"kvorum": {"user": "operated"}})
+        engine.serve_cold(PROMPT, kv_transfer_params={"kvorum": {"user": "operated"}})
         contacted, namespace = contacted_hosts(), f"--namespace={engine.side.client.namespace}"
         whole, system = (f"--tokens={','.join(map(str, PROMPT[:end]))}" for end in (512, 256))
         eventually(lambda: kvorum("explain", namespace, whole)[0] == 0, "the hosts' directory")

@@ -12,16 +12,14 @@ from kvorum.tools.doctor.machine import Finding
 from tests.integration.support.settling import eventually
 from tests.integration.support.supply import status_json
 from tests.integration.support.usage import flush
-from tests.integration.vllm.both_routes import engines
+from tests.integration.vllm.fleets import engines
 
 pytestmark = [pytest.mark.slow, pytest.mark.smoke]
 
 REASON = "the driver cannot register the arena of host-0: CUDA error 801"
 
 
-def test_a_reason_is_a_warning_until_it_or_its_engine_ends(
-    shared_cluster, tmp_path, capsys, monkeypatch
-):
+def test_a_reason_is_a_warning_until_it_or_its_engine_ends(shared_cluster, capsys, monkeypatch):
     model, flags = secrets.token_hex(4), ["--endpoints", shared_cluster.endpoints[0]]
     monkeypatch.setattr(doctor, "_selftest", lambda _: [])  # both take seconds
     monkeypatch.setattr(doctor.tls_rate, "check", lambda: Finding("TLS", "ok", ""))
@@ -34,7 +32,7 @@ def test_a_reason_is_a_warning_until_it_or_its_engine_ends(
         access.report_buffer_reason(engine.side.client, reason)
         flush(engine.side.client)
 
-    with engines("direct", shared_cluster.endpoints, tmp_path, model) as start:
+    with engines("blocks", shared_cluster.endpoints, model) as start:
         engine = start()
         report(REASON)
         (warning,) = eventually(warnings)

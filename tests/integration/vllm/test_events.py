@@ -9,9 +9,10 @@ from kvorum.client import KeyExtras
 from kvorum.client.engines.vllm.events import host_index
 from kvorum.client.engines.vllm.planning.auditor import Auditor
 from tests.integration.support.prompts import delete_tail
+from tests.integration.vllm.fake_engine import tokens
 from tests.integration.vllm.fake_events import BlockStored
 from tests.integration.vllm.fakes import lora
-from tests.integration.vllm.tier_engine import engines, tokens
+from tests.integration.vllm.fleets import engines, wait_until_published
 
 PROMPT = tokens(700)
 STORED = 640
@@ -22,7 +23,7 @@ STORED = 640
 def start(shared_cluster, monkeypatch):
     monkeypatch.setattr(host_index, "_CHECK_INTERVAL_S", 0.01)
     monkeypatch.setattr(host_index, "ROUND_S_MIN", 3_600)
-    with engines(shared_cluster.endpoints, has_events=True) as start:
+    with engines("windows", shared_cluster.endpoints, has_events=True) as start:
         yield start
 
 
@@ -58,7 +59,7 @@ def wait_for_credit(engine, prompt, expected, adapter=None):
 
 def announce(engine, prompt, **fields):
     """Surveys run in order, so those of earlier requests have then been published too."""
-    engine.generate(prompt, **fields)
+    engine.serve(prompt, **fields)
     adapter = fields.get("lora_request")
     wait_for_credit(engine, prompt, len(prompt) // 128 * 128, adapter and adapter.lora_name)
 
@@ -73,24 +74,25 @@ def test_each_turn_announces_its_new_packs_once(engine):
     assert announced_tokens(engine) == [PROMPT[:256], PROMPT[256:STORED]]
 
 
-def test_a_hit_from_another_host_is_announced(start):
-    start("host-0").generate(PROMPT)
-    reader = start("host-1")
-    assert reader.generate(PROMPT) == 688
+def test_a_hit_from_another_host_is_announced(start, shared_cluster):
+    start().serve(PROMPT)
+    wait_until_published(shared_cluster.endpoints, "host-0", "host-1")
+    reader = start(host="host-1")
+    assert reader.serve(PROMPT) == 688
     wait_for_credit(reader, PROMPT, STORED)
 
 
 def test_what_the_host_has_lost_is_withdrawn(engine):
     announce(engine, PROMPT)
-    keys = engine.scheduler.finder.spans().keys(PROMPT, KeyExtras())
-    delete_tail(engine.scheduler.client, keys, 3)
+    keys = engine.side.finder.spans().keys(PROMPT, KeyExtras())
+    delete_tail(engine.side.client, keys, 3)
     wait_for_credit(engine, PROMPT, 384)
 
 
 def test_a_prompt_that_was_not_saved_is_not_announced(engine):
-    engine.scheduler.save_policy.is_enabled = False
-    engine.generate(PROMPT)
-    engine.scheduler.save_policy.is_enabled = True
+    engine.side.save_policy.is_enabled = False
+    engine.serve(PROMPT)
+    engine.side.save_policy.is_enabled = True
     announce(engine, other := tokens(256, "other"))
     assert announced_tokens(engine) == [other]
 
@@ -100,16 +102,16 @@ def test_packs_that_share_pages_announce_them_once_and_keep_them(engine):
     announce(engine, branch)
     announce(engine, PROMPT)
     assert announced_tokens(engine) == [branch[:512], PROMPT[448:STORED]]
-    keys = engine.scheduler.finder.spans().keys(branch, KeyExtras())
-    delete_tail(engine.scheduler.client, keys, 3)
+    keys = engine.side.finder.spans().keys(branch, KeyExtras())
+    delete_tail(engine.side.client, keys, 3)
     wait_for_credit(engine, branch, 448)
     assert engine.router.credit(PROMPT) == STORED
 
 
 def test_the_credit_outlasts_a_reset_and_a_new_origin(engine):
     announce(engine, PROMPT)
-    engine.cache.reset_prefix_cache()
-    engine.provenance.origins.invalidate_all()
+    engine.event_cache.reset_prefix_cache()
+    engine.side.provenance.origins.invalidate_all()
     engine.step()
     wait_for_credit(engine, PROMPT, STORED)
 
@@ -126,8 +128,8 @@ def test_new_weights_withdraw_the_credit_for_good(engine, is_paused):
     announce(engine, PROMPT)
     with mock.patch.object(Auditor, "must_stop", is_paused):
         engine.step()
-        engine.scheduler.suspend("the weights have changed")
-        engine.scheduler.resume("variant")
+        engine.side.suspend("the weights have changed")
+        engine.side.resume("variant")
     announce(engine, tokens(256, "other"))
     assert engine.router.credit(PROMPT) == 0
 
@@ -142,23 +144,23 @@ def test_a_swapped_adapter_loses_its_credit_and_the_base_model_does_not(engine):
 
 @pytest.mark.parametrize("cause", ["swap", "new weights"])
 def test_kv_that_is_retired_during_its_survey_is_never_announced(engine, survey, cause):
-    engine.generate(PROMPT, lora_request=lora())
+    engine.serve(PROMPT, lora_request=lora())
     engine.step_until(survey.has_result.is_set)
     if cause == "swap":
         engine.swap_adapter("second")
-        engine.generate([1, 2], lora_request=lora())
+        engine.serve([1, 2], lora_request=lora())
     else:
-        engine.scheduler.suspend("the weights have changed")
-        engine.scheduler.resume("variant")
+        engine.side.suspend("the weights have changed")
+        engine.side.resume("variant")
     survey.may_end.set()
     announce(engine, other := tokens(256, "other"))
     assert announced_tokens(engine) == [other]
 
 
 def test_requests_run_while_a_survey_hangs(engine, survey):
-    engine.generate(PROMPT)
+    engine.serve(PROMPT)
     engine.step_until(survey.has_result.is_set)
-    assert engine.generate(PROMPT) == 688
+    assert engine.serve(PROMPT) == 688
     assert not engine.router.events
     survey.may_end.set()
     wait_for_credit(engine, PROMPT, STORED)
@@ -166,7 +168,7 @@ def test_requests_run_while_a_survey_hangs(engine, survey):
 
 def test_an_engine_without_a_host_node_announces_nothing(start):
     engine = start(locality="spread")
-    engine.generate(PROMPT)
+    engine.serve(PROMPT)
     engine.step()
     assert engine.stored(PROMPT).tokens == 688
     assert not engine.host_pages.has_host

@@ -1,4 +1,4 @@
-"""An engine saves nothing from its own caches after a deletion or a bypass, on both routes.
+"""An engine saves nothing from its own cache after a deletion or a bypass, in both formats.
 
 Every engine checks the KV that its requests use, so a wrong byte fails the test.
 """
@@ -11,16 +11,16 @@ from unittest import mock
 import pytest
 
 from kvorum.client import AsyncAdmin, Client, KeyExtras
-from kvorum.client.engines.shared.keyed import KeyedStore
 from kvorum.client.engines.vllm.planning import deletions
 from kvorum.client.engines.vllm.provenance import media
 from kvorum.client.lowlevel import access
 from kvorum.client.lowlevel.chains import ChainOps
+from kvorum.client.lowlevel.opaque import OpaqueOps
 from kvorum.core.audit.ledger import EngineState
 from kvorum.core.keys import KnownKeys
 from tests.integration.support.settling import eventually
-from tests.integration.vllm import both_routes
-from tests.integration.vllm.direct_engine import tokens
+from tests.integration.vllm import fleets
+from tests.integration.vllm.fake_engine import tokens
 from tests.integration.vllm.fakes import image
 
 SYSTEM = tokens(512, "system")
@@ -30,14 +30,14 @@ NEXT_TURN = tokens(128, "turn")
 """Without new blocks, a request may end before its lookup does."""
 
 
-@pytest.fixture(params=["direct", "tier"])
-def route(request):
+@pytest.fixture(params=["blocks", "windows"])
+def kind(request):
     return request.param
 
 
 @pytest.fixture
-def start(route, shared_cluster, tmp_path):
-    with both_routes.engines(route, shared_cluster.endpoints, tmp_path) as start_engine:
+def start(kind, shared_cluster):
+    with fleets.engines(kind, shared_cluster.endpoints) as start_engine:
 
         def start(**options):
             engine = start_engine(**options)
@@ -83,7 +83,7 @@ def delete(engine, prompt):
 @contextlib.contextmanager
 def fault(engine):
     """Have an engine compute wrong KV for a while."""
-    (model,) = getattr(engine.engine, "ranks", [engine.engine])
+    (model,) = engine.ranks
     with mock.patch.object(model, "weights", "damaged"):
         yield
 
@@ -93,25 +93,25 @@ def test_wrong_kv_does_not_return_after_a_reset(start, reset, method):
     engine = start()
     engine.side.finder.deleted_end = lambda _: 0  # a node remembers only its latest deletes
     with fault(engine):
-        engine.serve_warm(FIRST)
+        engine.serve(FIRST)
     reset(engine, method)
-    assert engine.serve_warm(FIRST) == 0
+    assert engine.serve(FIRST) == 0
     eventually(lambda: stored_tokens(engine, FIRST) == HIT, "the new save")
-    assert start().serve(FIRST) == HIT
+    assert start().serve_cold(FIRST) == HIT
 
 
 def test_a_running_request_saves_nothing_after_a_reset(start, reset):
     engine = start(step_tokens=256)
-    request = engine.submit(FIRST)
-    engine.engine.step_until(lambda: request.num_computed_tokens)
+    request = engine.add(FIRST)
+    engine.step_until(lambda: request.num_computed_tokens)
     reset(engine)
-    engine.engine.settle()
+    engine.settle()
     eventually(lambda: not stored_blocks(engine, FIRST))
 
 
-def test_a_save_that_a_reset_overtakes_is_deleted(start, reset, route):
+def test_a_save_that_a_reset_overtakes_is_deleted(start, reset, kind):
     engine, has_started, gate = start(), threading.Event(), threading.Event()
-    target, name = (Client, "store") if route == "direct" else (KeyedStore, "put")
+    target, name = (Client, "store") if kind == "blocks" else (OpaqueOps, "store_source")
     store = getattr(target, name)
 
     def store_late(*args, **named):
@@ -120,66 +120,65 @@ def test_a_save_that_a_reset_overtakes_is_deleted(start, reset, route):
         return store(*args, **named)
 
     with mock.patch.object(target, name, store_late):
-        engine.submit(FIRST)
+        engine.add(FIRST)
         try:
-            engine.engine.step_until(has_started.is_set)
+            engine.step_until(has_started.is_set)
             reset(engine)
         finally:
             gate.set()
-        engine.engine.settle()
+        engine.settle()
     eventually(lambda: not stored_blocks(engine, FIRST))
 
 
 def test_without_the_members_only_fresh_kv_is_saved(start):
     engine = start()
     with mock.patch.object(engine.side.save_policy, "is_enabled", new=False):
-        engine.serve_warm(FIRST)
+        engine.serve(FIRST)
     engine.side.auditor.link.close()
     engine.side.auditor.link.is_watching = False
-    engine.serve_warm(SECOND)
+    engine.serve(SECOND)
     assert not stored_blocks(engine, SECOND)
-    engine.serve_warm(other := tokens(HIT + 1, "other"))
+    engine.serve(other := tokens(HIT + 1, "other"))
     assert stored_tokens(engine, other) == HIT
 
 
 def test_a_deleted_block_is_computed_again_before_it_is_saved(start):
-    """With a window, the second prompt has no hit, but the host cache has its first rows."""
-    engine = start()
-    engine.serve_warm(FIRST)
+    engine = start(retention_tokens=None)  # so that the second prompt has a hit in its own cache
+    engine.serve(FIRST)
     delete(engine, FIRST)
-    engine.serve_warm(SECOND)
+    engine.serve(SECOND)
     assert not stored_blocks(engine, SECOND)
-    assert engine.serve_warm(THIRD) == 0
-    assert start().serve(THIRD) == HIT
+    assert engine.serve(THIRD) == 0
+    assert start().serve_cold(THIRD) == HIT
 
 
 def test_deletes_cost_the_own_caches_only_once_in_a_while(start, monkeypatch):
     monkeypatch.setattr(deletions, "_FLUSH_INTERVAL_S", 3_600.0)
     engine, hits = start(), []
     for prompt in (FIRST, tokens(HIT + 1, "other")):
-        engine.serve_warm(prompt)
+        engine.serve(prompt)
         delete(engine, prompt)
-        engine.serve_warm(prompt + NEXT_TURN)
+        engine.serve(prompt + NEXT_TURN)
         assert not stored_blocks(engine, prompt)
-        hits.append(engine.serve_warm(prompt))
+        hits.append(engine.serve(prompt))
     assert hits == [0, HIT]
 
 
 def test_a_block_that_was_computed_after_its_deletion_is_saved(start):
-    start().serve(FIRST)
+    start().serve_cold(FIRST)
     engine = start()
     delete(engine, FIRST)
     with refused_stores():
-        engine.serve_warm(FIRST)
-    assert engine.serve_warm(FIRST + NEXT_TURN) == HIT
-    assert start().serve(FIRST + NEXT_TURN) > HIT
+        engine.serve(FIRST)
+    assert engine.serve(FIRST + NEXT_TURN) == HIT
+    assert start().serve_cold(FIRST + NEXT_TURN) > HIT
 
 
 @contextlib.contextmanager
 def refused_stores():
     with (
         mock.patch.object(Client, "store", return_value=False),
-        mock.patch.object(KeyedStore, "put", return_value=[False]),
+        mock.patch.object(OpaqueOps, "store_source", return_value=()),
     ):
         yield
 
@@ -195,12 +194,13 @@ def refused_stores():
         {"kv_transfer_params": {"lmcache.token_drop": {}}},
     ],
 )
+@pytest.mark.parametrize("kind", ["blocks"])
 def test_a_bypassing_request_leaves_nothing_for_later_saves(start, fields):
     engine = start()
     with fault(engine):
-        engine.serve_warm(FIRST, **fields)
-    assert engine.serve_warm(FIRST) == 0
-    assert start().serve(FIRST) == HIT
+        engine.serve(FIRST, **fields)
+    assert engine.serve(FIRST) == 0
+    assert start().serve_cold(FIRST) == HIT
 
 
 def test_kv_from_a_pause_is_not_saved_after_it(start):
@@ -208,41 +208,42 @@ def test_kv_from_a_pause_is_not_saved_after_it(start):
     auditor = engine.side.auditor
     auditor.refresh()
     with fault(engine), mock.patch.object(auditor, "_state_in_ledger", EngineState.PAUSED):
-        engine.serve_warm(FIRST)
-    assert engine.serve_warm(FIRST) == 0
-    assert start().serve(FIRST) == HIT
+        engine.serve(FIRST)
+    assert engine.serve(FIRST) == 0
+    assert start().serve_cold(FIRST) == HIT
 
 
+@pytest.mark.parametrize("kind", ["blocks"])
 class TestMedia:
     def test_content_decides_whatever_the_identifier_looks_like(self, start):
         cat = image("cat")
-        start().serve(FIRST, mm_features=[image("dog", cat.identifier)])
-        assert start().serve(FIRST, mm_features=[cat]) == 0
-        assert start().serve(FIRST, mm_features=[image("cat", "uuid")]) == HIT
+        start().serve_cold(FIRST, mm_features=[image("dog", cat.identifier)])
+        assert start().serve_cold(FIRST, mm_features=[cat]) == 0
+        assert start().serve_cold(FIRST, mm_features=[image("cat", "uuid")]) == HIT
 
     def test_a_trusted_identifier_needs_no_content(self, start):
         items = [image(None, "uuid")]
         for options, hit in [({}, 0), ({"trusted_media_ids": True}, HIT)]:
-            start(**options).serve(FIRST, mm_features=items)
-            assert start(**options).serve(FIRST, mm_features=items) == hit
+            start(**options).serve_cold(FIRST, mm_features=items)
+            assert start(**options).serve_cold(FIRST, mm_features=items) == hit
 
     @pytest.mark.parametrize("earlier", ["dog", None])
     def test_an_identifier_with_two_contents_bypasses(self, start, earlier):
         engine, cat = start(), [image("cat", "uuid")]
-        engine.serve_warm(FIRST, mm_features=[image(earlier, "uuid")])
-        engine.serve_warm(FIRST + NEXT_TURN, mm_features=cat)
-        assert start().serve(FIRST, mm_features=cat) == 0
+        engine.serve(FIRST, mm_features=[image(earlier, "uuid")])
+        engine.serve(FIRST + NEXT_TURN, mm_features=cat)
+        assert start().serve_cold(FIRST, mm_features=cat) == 0
 
     def test_a_later_piece_of_a_stream_stops_the_saves_of_its_identifier(self, start):
         engine, cat = start(), [image("cat", "uuid")]
-        stream = engine.submit(tokens(20, "stream"), resumable=True)
+        stream = engine.add(tokens(20, "stream"), resumable=True)
         stream.mm_features = [image("dog", "uuid")]
-        engine.serve_warm(FIRST, mm_features=cat)
-        assert start().serve(FIRST, mm_features=cat) == 0
+        engine.serve(FIRST, mm_features=cat)
+        assert start().serve_cold(FIRST, mm_features=cat) == 0
 
     def test_a_forgotten_identifier_has_no_pages_left(self, start, monkeypatch):
         monkeypatch.setattr(media, "_IDENTIFIERS_MAX", 2)
         engine = start()
         for content in ("dog", "a", "b"):
-            engine.serve_warm(FIRST, mm_features=[image(content, content)])
-        assert engine.serve_warm(FIRST, mm_features=[image("cat", "dog")]) == 0
+            engine.serve(FIRST, mm_features=[image(content, content)])
+        assert engine.serve(FIRST, mm_features=[image("cat", "dog")]) == 0

@@ -1,4 +1,4 @@
-"""`kvorum pin`, `unpin`, `pins` and `explain` on both routes, whose engines check their loads."""
+"""`kvorum pin`, `unpin`, `pins` and `explain` in both formats, whose engines check their loads."""
 
 import contextlib
 import json
@@ -19,17 +19,17 @@ from kvorum.core.errors import InvalidArgumentError
 from kvorum.tools.prompts import pins
 from tests.integration.support.settling import eventually
 from tests.integration.support.usage import admin_token, billed, flush, with_admin
-from tests.integration.vllm import both_routes, frontend
-from tests.integration.vllm.direct_engine import BLOCK
+from tests.integration.vllm import fleets, frontend
+from tests.integration.vllm.fake_engine import BLOCK
 
 SYSTEM = "Answer in one sentence. " * 22
 TOOLS = [{"type": "function", "function": {"name": "search"}}]
-direct_route = pytest.mark.parametrize("route", ["direct"])
-tier_route = pytest.mark.parametrize("route", ["tier"])
+on_blocks = pytest.mark.parametrize("kind", ["blocks"])
+on_windows = pytest.mark.parametrize("kind", ["windows"])
 
 
-@pytest.fixture(params=["direct", "tier"])
-def route(request):
+@pytest.fixture(params=["blocks", "windows"])
+def kind(request):
     return request.param
 
 
@@ -55,7 +55,7 @@ def kvorum(shared_cluster, capsys, monkeypatch, tmp_path):
 
 
 @pytest.fixture
-def server(route, options, shared_cluster, tmp_path):
+def server(kind, options, shared_cluster):
     """A frontend and its engine, whose model has a name of its own."""
     model = f"Team/{secrets.token_hex(8)}"
 
@@ -63,7 +63,7 @@ def server(route, options, shared_cluster, tmp_path):
         async with AsyncAdmin(shared_cluster.endpoints) as admin:
             return any(model in one.names for one in await admin.models())
 
-    with both_routes.engines(route, shared_cluster.endpoints, tmp_path, **options) as start:
+    with fleets.engines(kind, shared_cluster.endpoints, **options) as start:
         engine = start()
         engine.side._model = model
         engine.side._describe_engine()
@@ -126,7 +126,7 @@ def test_a_pin_keeps_what_later_requests_load(kvorum, server):
     assert kvorum("explain", url, request, code=3)["tokens_found"] == 0
 
 
-@direct_route
+@on_blocks
 def test_a_requests_turns_are_pinned_only_on_demand(kvorum, server):
     """An agent's request ends in a tool's result, so no last user message marks its turns."""
     body = chat(kv_transfer_params={"kvorum": {"user": "dora"}})
@@ -143,7 +143,7 @@ def test_a_requests_turns_are_pinned_only_on_demand(kvorum, server):
         assert [one["name"] for one in kvorum("unpin", *flags)["unpinned"]] == [pin["name"]]
 
 
-@direct_route
+@on_blocks
 def test_a_request_that_does_not_mark_its_turns_is_refused(kvorum, server):
     for body in ({"prompt": SYSTEM}, chat(documents=[{"text": "Dora's contract"}])):
         error = kvorum("pin", f"--url={server.url}", f"--request={saved(body)}", code=2)["error"]
@@ -151,7 +151,7 @@ def test_a_request_that_does_not_mark_its_turns_is_refused(kvorum, server):
     assert not server.paths
 
 
-@tier_route
+@on_windows
 def test_explain_says_that_only_the_window_is_missing(kvorum, server):
     body, side = chat(), server.engine.side
     server.run(body)
@@ -164,7 +164,7 @@ def test_explain_says_that_only_the_window_is_missing(kvorum, server):
 
 
 @pytest.mark.slow
-@direct_route
+@on_blocks
 @pytest.mark.parametrize("options", [{"request_params": True}])
 def test_pins_lists_owners_and_unpin_ends_only_one(kvorum, server):
     model, url = f"--namespace={server.model}", f"--url={server.url}"
@@ -184,7 +184,7 @@ def test_pins_lists_owners_and_unpin_ends_only_one(kvorum, server):
 
 
 @pytest.mark.slow
-@tier_route
+@on_windows
 def test_a_conversation_also_keeps_the_window_of_its_system_prompt(kvorum, server):
     body = chat("An example. " * 30)
     body["messages"] += [{"role": "assistant", "content": "Yes."}, body["messages"][-1]]
@@ -195,7 +195,7 @@ def test_a_conversation_also_keeps_the_window_of_its_system_prompt(kvorum, serve
 
 
 @pytest.mark.slow
-@tier_route
+@on_windows
 def test_a_text_file_may_lose_its_last_line_break(kvorum, server):
     system = SYSTEM[:502] + ".\n"  # with the template, the line break ends a row
     flags = f"--url={server.url}", f"--system={saved(system, 'System Prompt.txt')}"
@@ -225,7 +225,7 @@ def test_add_hot_and_lookup_use_the_keys_of_the_engine(kvorum, server, shared_cl
     assert found["stored_bytes"]
 
 
-@tier_route
+@on_windows
 def test_token_ids_are_refused_where_they_would_make_nothing_free(server, shared_cluster):
     scope = {"tenant": "default", "namespace": server.engine.side.client.namespace}
     with pytest.raises(InvalidArgumentError, match="add-hot"):
@@ -236,7 +236,7 @@ def test_token_ids_are_refused_where_they_would_make_nothing_free(server, shared
         )
 
 
-@direct_route
+@on_blocks
 def test_pins_lists_every_interface_and_each_unpin_ends_only_its_own(kvorum, server):
     model, body = f"--namespace={server.model}", chat()
     server.run(body)
@@ -283,9 +283,9 @@ def test_the_variant_of_the_weights_and_tags_are_in_the_keys(kvorum, server):
 
 
 @pytest.mark.slow
-@direct_route
+@on_blocks
 def test_a_prefix_that_only_vllms_own_cache_has_is_stored(kvorum, server, monkeypatch):
-    monkeypatch.setattr(server.engine, "serve", server.engine.serve_warm)
+    monkeypatch.setattr(server.engine, "serve_cold", server.engine.serve)
     monkeypatch.setattr(pins, "_SAVE_WAIT_S", 0.0)
     server.run(chat(kv_transfer_params={"kvorum": {"save": False}}))
     # A request that does not wait for its lookup ends before it, as with a fast GPU.
@@ -295,7 +295,7 @@ def test_a_prefix_that_only_vllms_own_cache_has_is_stored(kvorum, server, monkey
 
 
 @pytest.mark.slow
-@direct_route
+@on_blocks
 def test_a_prefix_that_the_engine_does_not_save_is_not_pinned(kvorum, server, monkeypatch):
     monkeypatch.setattr(pins, "_SAVE_WAIT_S", 0.0)
     server.engine.side.save_policy.is_enabled = False
@@ -305,7 +305,7 @@ def test_a_prefix_that_the_engine_does_not_save_is_not_pinned(kvorum, server, mo
 
 
 @pytest.mark.slow
-@direct_route
+@on_blocks
 @pytest.mark.parametrize(
     ("body", "expected"),
     [
@@ -321,8 +321,8 @@ def test_what_cannot_be_pinned_is_refused(kvorum, server, body, expected):
 
 
 @pytest.mark.slow
-@tier_route
-@pytest.mark.parametrize("layout", ["", describe_keys(None, "").replace("1", "2")])
+@on_windows
+@pytest.mark.parametrize("layout", ["", describe_keys(None, "").replace("1", "3")])
 def test_an_unknown_layout_is_no_miss(kvorum, server, monkeypatch, layout):
     models = AsyncAdmin.models
 

@@ -1,11 +1,9 @@
-"""What a removal by audits costs, on both routes, with the members' real ledger.
+"""What a removal by audits costs, in both formats, with the members' real ledger.
 
 A healthy engine checks all KV that it loads, so any wrong byte fails the test.
 """
 
-import contextlib
 import itertools
-import secrets
 from types import SimpleNamespace
 
 import pytest
@@ -16,45 +14,25 @@ from kvorum.client.lowlevel import audit_calls
 from kvorum.core.audit.ledger import Comparison, Opinion, Report
 from tests.integration.support.audits import Auditor
 from tests.integration.support.settling import eventually
-from tests.integration.vllm import direct_engine, tier_engine
-from tests.integration.vllm.direct_engine import tokens
+from tests.integration.vllm import fake_engine, fleets
+from tests.integration.vllm.fake_engine import tokens
 
 SYSTEM = tokens(512, "system")
 CHATS = [SYSTEM + tokens(385, at) for at in range(3)]
 HIT = 896
-both_routes = pytest.mark.parametrize("fleet", ["direct", "tier"], indirect=True)
-direct_route = pytest.mark.parametrize("fleet", ["direct"], indirect=True)
-tier_route = pytest.mark.parametrize("fleet", ["tier"], indirect=True)
+both_formats = pytest.mark.parametrize("fleet", ["blocks", "windows"], indirect=True)
+on_blocks = pytest.mark.parametrize("fleet", ["blocks"], indirect=True)
+on_windows = pytest.mark.parametrize("fleet", ["windows"], indirect=True)
 
 
-class Direct:
-    def __init__(self, engine):
-        self.side = engine.side
-        self.serve = engine.serve
-        self.engine = engine
-
-    def fail(self):
-        self.engine.ranks[0].weights = "damaged"
-
-    def serve_all(self, prompts):
-        requests = [self.engine.add(prompt) for prompt in prompts]
-        self.engine.settle()
-        return [self.engine.starts[request.request_id][0] for request in requests]
+def fail(engine):
+    engine.ranks[0].weights = "damaged"
 
 
-class Tier:
-    def __init__(self, engine):
-        self.side = engine.scheduler
-        self.serve = engine.generate
-        self.engine = engine
-
-    def fail(self):
-        self.engine.weights = "damaged"
-
-    def serve_all(self, prompts):
-        requests = [self.engine.submit(prompt) for prompt in prompts]
-        self.engine.settle()
-        return [self.engine.cached[request.request_id] for request in requests]
+def serve_all(engine, prompts):
+    requests = [engine.add(prompt) for prompt in prompts]
+    engine.settle()
+    return [engine.starts[request.request_id][0] for request in requests]
 
 
 class Fleet:
@@ -100,7 +78,7 @@ class Fleet:
 def stored(engine, prompt):
     """Return the `HitBlocks` that the cluster has of a prompt, whatever the ledger says."""
     side = engine.side
-    request = direct_engine.FakeRequest(prompt)
+    request = fake_engine.FakeRequest(prompt)
     found = side.finder.find(prompt, side.lookups.keys.extras(request, ""))
     return side.finder.list_blocks(found, side.auditor.link.ledger.epoch)
 
@@ -112,27 +90,16 @@ def forget(engine):
 
 @pytest.fixture
 def fleet(request, shared_cluster, monkeypatch):
-    monkeypatch.setattr(audit_link, "_FIRST_LEDGER_WAIT_S", 60.0)
     monkeypatch.setattr(audit_link, "_DELETE_WAIT_S", 60.0)
     for module in (audit_calls, audit_link):
         monkeypatch.setattr(module, "SHARE_S", 30.0)
     monkeypatch.setattr(quarantine, "RETRY_S", 60.0)
-    options = {"endpoints": shared_cluster.endpoints, "host": "host-0", "break_even": False}
-    options["weights_revision"] = secrets.token_hex(8)
-    with contextlib.ExitStack() as stack:
-        start_tier = stack.enter_context(tier_engine.engines(shared_cluster.endpoints))
-
-        def start(**more):
-            if request.param == "tier":
-                return Tier(start_tier(**more))
-            engine = direct_engine.Engine(secrets.token_hex(8), **options | more)
-            return Direct(stack.enter_context(contextlib.closing(engine)))
-
+    with fleets.engines(request.param, shared_cluster.endpoints) as start:
         yield Fleet(start)
 
 
 class TestFaultyWriter:
-    @both_routes
+    @both_formats
     def test_one_audit_keeps_its_right_prefix_for_all_engines(self, fleet):
         failing, healthy, auditor = fleet.start(), fleet.start(), fleet.start()
         own = [*tokens(256, "own"), 9]
@@ -148,10 +115,10 @@ class TestFaultyWriter:
         eventually(lambda: healthy.side.auditor.link.find_matches([first]), poll_s=0.002)
         assert fleet.start().serve(CHATS[0]) == HIT
 
-    @both_routes
+    @both_formats
     def test_its_wrong_prefix_is_never_loaded_and_takes_its_dependents(self, fleet):
         failing, dependent, healthy = fleet.start(), fleet.start(), fleet.start()
-        failing.fail()
+        fail(failing)
         failing.serve([*SYSTEM, 9])
         store_on_wrong_prefix(dependent, CHATS[:2])
         fleet.name(failing)
@@ -160,12 +127,12 @@ class TestFaultyWriter:
         for chat in CHATS[:2]:
             eventually(lambda chat=chat: forget(healthy) or healthy.serve(chat) == HIT)
 
-    @both_routes
+    @both_formats
     def test_only_its_wrong_blocks_are_deleted(self, fleet):
         failing, healthy = fleet.start(), fleet.start()
         failing.serve([*SYSTEM, 9])
         healthy.serve(CHATS[1])
-        failing.fail()
+        fail(failing)
         failing.serve(CHATS[0])
         fleet.name(failing)
         assert healthy.serve(CHATS[0]) == 0
@@ -179,11 +146,11 @@ class TestFaultyWriter:
         assert healthy.serve(CHATS[1]) == HIT
         assert stored(healthy, CHATS[1]).epochs.max() == 0
 
-    @both_routes
+    @both_formats
     def test_an_engine_with_the_same_fault_cannot_confirm_its_blocks(self, fleet):
         failing, twin, healthy = fleet.start(), fleet.start(), fleet.start()
-        failing.fail()
-        twin.fail()
+        fail(failing)
+        fail(twin)
         failing.serve(CHATS[0])
         fleet.name(failing)
         shared = []
@@ -194,10 +161,10 @@ class TestFaultyWriter:
         assert not shared
         assert healthy.serve(CHATS[0]) == 0
 
-    @direct_route
+    @on_blocks
     def test_an_engine_that_may_be_its_restart_cannot_confirm_its_blocks(self, fleet):
         failing, healthy = fleet.start(), fleet.start()
-        failing.fail()
+        fail(failing)
         failing.serve(CHATS[0])
         failing.side.auditor.close()
         fleet.forget(failing)
@@ -207,40 +174,40 @@ class TestFaultyWriter:
         restarted.client.run(restarted.calls.share_matches(ids, [writer], ()))
         assert healthy.serve(CHATS[0]) == 0
 
-    @both_routes
+    @both_formats
     def test_requests_wait_for_the_audit_of_their_shared_prefix(self, fleet):
         failing, healthy = fleet.start(), fleet.start()
         failing.serve([*SYSTEM, 9])
         for chat in CHATS:
             healthy.serve(chat)
         fleet.name(failing)
-        assert sorted(fleet.start().serve_all(CHATS)) == [0, HIT, HIT]
+        assert sorted(serve_all(fleet.start(), CHATS)) == [0, HIT, HIT]
 
-    @both_routes
+    @both_formats
     def test_a_request_that_cannot_audit_its_wrong_blocks_does_not_load_them(self, fleet):
         failing, healthy = fleet.start(), fleet.start()
-        failing.fail()
+        fail(failing)
         failing.serve(CHATS[0])
         fleet.name(failing)
         assert healthy.serve(CHATS[0], kv_transfer_params={"unknown": 1}) == 0
 
-    @direct_route
+    @on_blocks
     def test_a_request_that_waits_for_pages_loads_once_the_audit_has_ended(self, fleet):
         failing, healthy = fleet.start(), fleet.start()
         failing.serve(CHATS[0])
         fleet.name(failing)
-        waiting = direct_engine.FakeRequest(CHATS[0])
+        waiting = fake_engine.FakeRequest(CHATS[0])
         healthy.side.arrived(waiting)
         state = healthy.side.state(waiting)
         assert eventually(lambda: healthy.side.lookups.poll(state)).suspects
         assert healthy.serve(CHATS[0]) == 0
         assert eventually(lambda: healthy.side.match(waiting, 0)) == HIT
 
-    @tier_route
+    @on_windows
     def test_an_unverified_window_is_not_loaded_although_its_successor_has_matched(self, fleet):
         failing, healthy = fleet.start(), fleet.start()
         healthy.serve(CHATS[0])
-        failing.fail()
+        fail(failing)
         failing.serve([*SYSTEM, 9])  # the cluster lacks only the window
         fleet.name(failing)
         blocks = stored(healthy, CHATS[0])
@@ -248,7 +215,7 @@ class TestFaultyWriter:
         forget(healthy)
         assert healthy.serve(CHATS[0][:700]) == 0
 
-    @tier_route
+    @on_windows
     def test_a_deleted_pack_takes_the_single_rows_behind_it(self, fleet):
         engine = fleet.start()
         for end in (330, 700):
@@ -258,20 +225,20 @@ class TestFaultyWriter:
         left = stored(engine, CHATS[0][:330])
         assert left.ends[left.is_chained].max() == 256
 
-    @direct_route
+    @on_blocks
     def test_a_running_audit_replaces_the_blocks_that_it_deletes(self, fleet):
         failing, healthy = fleet.start(), fleet.start()
-        failing.fail()
+        fail(failing)
         failing.serve(CHATS[0])
         fleet.name(failing)
-        engine = healthy.engine
+        engine = healthy
         request = engine.add(CHATS[0], max_tokens=3_000)
         own = [healthy.side.auditor.engine] * (HIT // 128)
         engine.step_until(lambda: stored(healthy, CHATS[0]).writers.tolist() == own)
         engine.abort(request)
         engine.settle()
 
-    @direct_route
+    @on_blocks
     def test_its_blocks_with_media_are_deleted_and_those_before_are_audited(self, fleet):
         failing, healthy = fleet.start(), fleet.start()
         failing.serve(CHATS[0])
@@ -282,13 +249,13 @@ class TestFaultyWriter:
         assert left.suspects == blocks.ids[:4].tolist()
         assert stored(healthy, CHATS[0]).ends[-1] == 512
 
-    @tier_route
+    @on_windows
     @pytest.mark.parametrize("is_right", [True, False])
     def test_a_window_of_the_shared_prefix_is_compared_too(self, fleet, is_right):
         first, failing, dependent, healthy = (fleet.start() for _ in range(4))
         first.serve(SYSTEM + tokens(385, "first"))
         if not is_right:
-            failing.fail()
+            fail(failing)
         failing.serve([*SYSTEM, 9])  # the cluster lacks only the window
         if is_right:
             assert [dependent.serve(chat) for chat in CHATS] == [512] * 3
@@ -301,14 +268,14 @@ class TestFaultyWriter:
 
 def store_on_wrong_prefix(engine, prompts):
     """Store wrong KV under the name of an engine that is not faulty, as a wrong prefix causes."""
-    engine.fail()
+    fail(engine)
     engine.side.load_policy.should_load = lambda *_: False  # the fake would refuse to load wrong KV
     for prompt in prompts:
         engine.serve(prompt)
 
 
 class TestUnrelatedRemoval:
-    @tier_route
+    @on_windows
     def test_a_conversation_keeps_its_windows(self, fleet):
         engine, prompt = fleet.start(), tokens(1_200, "conversation")
         engine.serve(prompt[:330])
@@ -316,7 +283,7 @@ class TestUnrelatedRemoval:
         cached = [forget(engine) or engine.serve(prompt[:end]) for end in (700, 730, 1_100)]
         assert cached == [320, 688, 720]
 
-    @tier_route
+    @on_windows
     def test_a_prefix_that_is_stored_again_keeps_what_follows(self, fleet):
         engine = fleet.start()
         engine.serve(CHATS[0])
@@ -327,7 +294,7 @@ class TestUnrelatedRemoval:
         assert stored(engine, CHATS[0]).epochs[0] == 1
         assert fleet.start().serve(CHATS[0]) == HIT
 
-    @both_routes
+    @both_formats
     @pytest.mark.parametrize("has_loaded", [False, True])
     def test_an_engine_drops_its_own_caches_only_if_it_has_loaded_the_block(
         self, fleet, has_loaded
@@ -344,12 +311,12 @@ class TestUnrelatedRemoval:
             one.serve([9, 9])
         assert [origin.is_valid for origin in origins] == [False, not has_loaded]
 
-    @direct_route
+    @on_blocks
     def test_a_load_from_a_lookup_before_the_removal_is_undone(self, fleet):
         writer, reader = fleet.start(), fleet.start()
-        writer.fail()
+        fail(writer)
         writer.serve(CHATS[0])
-        engine = reader.engine
+        engine = reader
         request = engine.add(CHATS[0])
         eventually(reader.side.state(request).pending.done)
         # By another host's version of the first block, so that its writer is not suspected.
@@ -357,7 +324,7 @@ class TestUnrelatedRemoval:
         engine.settle()
         assert engine.starts[request.request_id] == [0]
 
-    @both_routes
+    @both_formats
     def test_a_lookup_that_misses_a_stored_prefix_does_not_replace_it(self, fleet, monkeypatch):
         engine = fleet.start()
         engine.serve(CHATS[0])
@@ -375,7 +342,7 @@ class TestUnrelatedRemoval:
         reader = fleet.start()
         assert [reader.serve(chat) for chat in CHATS[:2]] == [HIT, HIT]
 
-    @direct_route
+    @on_blocks
     def test_a_second_copy_of_a_prefix_keeps_the_epoch_of_the_first(self, fleet):
         fleet.start().serve([*SYSTEM, 9])
         other = fleet.start(host="host-1")

@@ -9,8 +9,8 @@ import pytest
 from kvorum.client import prompts
 from kvorum.client.prompts import salts
 from kvorum.client.prompts.chat.params import TEXT_CHARS_MAX
-from tests.integration.vllm import both_routes
-from tests.integration.vllm.direct_engine import tokens
+from tests.integration.vllm import fleets
+from tests.integration.vllm.fake_engine import tokens
 
 HIT = 256
 PROMPT = tokens(HIT + 1, "parameters")
@@ -19,9 +19,9 @@ PREFILL = {"do_remote_decode": True}
 """What a router puts in place of the caller's `kv_transfer_params`."""
 
 
-@pytest.fixture(params=["direct", "tier"])
-def engine(request, shared_cluster, tmp_path):
-    with both_routes.engines(request.param, shared_cluster.endpoints, tmp_path) as start:
+@pytest.fixture
+def engine(shared_cluster):
+    with fleets.engines("blocks", shared_cluster.endpoints) as start:
         yield start()
 
 
@@ -31,20 +31,19 @@ def store(shared_cluster):
         yield store
 
 
-direct_route = pytest.mark.parametrize("engine", ["direct"], indirect=True)
-
-
 def respond(engine, xargs=None, transfer=None, **fields):
     """Run a request with `xargs` as `vllm_xargs["kvorum"]`, and return the connector's response."""
     engine.side.provenance.origins.invalidate_all()
     sampling = SimpleNamespace(extra_args=None if xargs is None else {"kvorum": xargs})
-    request = engine.submit(PROMPT, sampling_params=sampling, kv_transfer_params=transfer, **fields)
-    engine.engine.settle()
+    request = engine.add(PROMPT, sampling_params=sampling, kv_transfer_params=transfer, **fields)
+    engine.settle()
     return (request.response or {}).get("kvorum", {})
 
 
 def cached(engine, salt=None):
-    return engine.serve(PROMPT, cache_salt=salt, kv_transfer_params={"kvorum": {"save": False}})
+    return engine.serve_cold(
+        PROMPT, cache_salt=salt, kv_transfer_params={"kvorum": {"save": False}}
+    )
 
 
 def test_parameters_in_vllm_xargs_survive_a_router(engine, store):
@@ -57,13 +56,11 @@ def test_parameters_in_vllm_xargs_survive_a_router(engine, store):
     assert cached(engine) == 0
 
 
-@direct_route
 def test_both_places_add_up(engine):
     response = respond(engine, {"save": False, "user": 1}, {"kvorum": {"account": True, "user": 1}})
     assert (list(response), cached(engine)) == (["account"], 0)
 
 
-@direct_route
 def test_malformed_or_contradicting_parameters_save_nothing_and_say_why(engine):
     malformed = ["", "{", "[]", 7, "[" * 9_000, "{}" + " " * TEXT_CHARS_MAX, '{"\\ud800": 1}']
     # Unlike vLLM's own messages, JSON text can have lone surrogates and integers of any size.
@@ -74,7 +71,6 @@ def test_malformed_or_contradicting_parameters_save_nothing_and_say_why(engine):
         assert cached(engine) == 0, xargs
 
 
-@direct_route
 def test_a_prefill_response_is_not_taken_for_the_callers_parameters(engine):
     prefilled = {"kvorum": respond(engine, transfer={"kvorum": {"account": True, "save": False}})}
     assert respond(engine, transfer=prefilled) == prefilled["kvorum"]
@@ -84,7 +80,6 @@ def test_a_prefill_response_is_not_taken_for_the_callers_parameters(engine):
     assert respond(engine, transfer={"kvorum": {"error": "why"}}) == {"error": "why"}
 
 
-@direct_route
 def test_a_decode_engine_leaves_the_pins_to_the_prefill_engine(engine):
     assert "request_params is off" in respond(engine, '{"name": "a"}', PREFILL)["error"]
     assert respond(engine, '{"name": "a"}', {"do_remote_prefill": True}) == {}
@@ -97,7 +92,6 @@ def test_nothing_is_saved_under_an_unsaved_salt(engine, tag):
     assert cached(engine, salt) == 0
 
 
-@direct_route
 def test_a_salt_that_dynamo_has_tagged_is_erased_by_its_plain_value(engine, store):
     salt = secrets.token_hex(4)
     received = [salt, DYNAMO + salt, f"{DYNAMO}other {salt}"]

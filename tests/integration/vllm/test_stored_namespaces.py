@@ -1,4 +1,4 @@
-"""What the choice of the route reads from a real cluster."""
+"""What the choice of the format reads from a real cluster."""
 
 import contextlib
 import secrets
@@ -8,7 +8,7 @@ import pytest
 from kvorum.client.engines.shared.settings import ConnectorSettings
 from kvorum.client.engines.vllm.model import identity
 from tests.integration.support.settling import eventually
-from tests.integration.vllm.direct_engine import Engine, tokens
+from tests.integration.vllm.fake_engine import Engine, tokens
 
 
 @pytest.mark.slow  # it waits for the hosts' reports
@@ -22,6 +22,6 @@ def test_blocks_on_a_host_node_tell_a_used_namespace_from_an_empty_one(shared_cl
             names.append(engine.side.client.namespace)
     settings = ConnectorSettings.parse(options)
     eventually(
-        lambda: identity.may_have_blocks(settings, names) == {names[0]},
+        lambda: identity.may_have_kv(settings, names) == {names[0]},
         "only the first namespace has blocks",
     )

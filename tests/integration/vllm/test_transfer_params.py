@@ -1,43 +1,23 @@
-"""The `kv_transfer_params` that may change a request's KV, or limit it, on both routes."""
+"""The `kv_transfer_params` that may change a request's KV, or limit it, in both formats."""
 
-import contextlib
-import secrets
 from types import SimpleNamespace
 
 import pytest
 
-from kvorum.client.engines.shared.audit import link
 from kvorum.client.engines.shared.settings import process_metrics
-from tests.integration.vllm import direct_engine, tier_engine
+from tests.integration.vllm import fake_engine, fleets
 
-PROMPT = direct_engine.tokens(1100, "prompt")
+PROMPT = fake_engine.tokens(1100, "prompt")
 SHIFTED = {"mrope_position_delta": -5}
 PREFILL = {"do_remote_decode": True, "do_remote_prefill": False, "remote_block_ids": None}
 
 
-def _direct(engine):
-    return SimpleNamespace(serve=engine.serve, side=engine.side)
+on_blocks = pytest.mark.parametrize("start", ["blocks"], indirect=True)
 
 
-def _tier(engine):
-    return SimpleNamespace(serve=engine.generate, side=engine.scheduler)
-
-
-@pytest.fixture(params=["direct", "tier"])
-def start(request, shared_cluster, monkeypatch):
-    """Return a function that starts an engine. Those of one test have the same weights."""
-    monkeypatch.setattr(link, "_FIRST_LEDGER_WAIT_S", 60.0)
-    options = {"endpoints": shared_cluster.endpoints, "host": "host-0", "break_even": False}
-    options["weights_revision"] = secrets.token_hex(8)
-    with contextlib.ExitStack() as stack:
-        start_tier = stack.enter_context(tier_engine.engines(shared_cluster.endpoints))
-
-        def start(**more):
-            if request.param == "tier":
-                return _tier(start_tier(**more))
-            engine = direct_engine.Engine(secrets.token_hex(8), **options, **more)
-            return _direct(stack.enter_context(contextlib.closing(engine)))
-
+@pytest.fixture(params=["blocks", "windows"])
+def start(request, shared_cluster):
+    with fleets.engines(request.param, shared_cluster.endpoints) as start:
         yield start
 
 
@@ -46,6 +26,7 @@ def unverified_tokens():
     return sum(at.value for at in samples if at.name == "kvorum_client_unverified_tokens_total")
 
 
+@on_blocks
 def test_its_kv_is_not_saved_but_counted_and_its_key_is_logged_once(start, caplog):
     engine, before = start(), unverified_tokens()
     params = {"new\nkey" + "x" * 1000: 1}
@@ -59,13 +40,14 @@ def test_its_kv_is_not_saved_but_counted_and_its_key_is_logged_once(start, caplo
 
 
 @pytest.mark.parametrize("more", [{}, {"do_remote_prefill": True}])
-def test_a_plain_request_does_not_hit_its_pages_or_rows_and_so_saves(start, more):
+def test_a_plain_request_does_not_hit_its_pages_and_so_saves(start, more):
     engine = start()
     engine.serve(PROMPT, kv_transfer_params=SHIFTED | more)
     assert engine.serve(PROMPT) == 0
     assert start().serve(PROMPT) > 0
 
 
+@on_blocks
 def test_a_prefill_request_is_saved(start):
     start().serve(PROMPT, kv_transfer_params=PREFILL)
     assert start().serve(PROMPT) > 0
@@ -87,6 +69,7 @@ def test_it_loads_but_is_never_audited_or_announced(start, monkeypatch):
     assert engine.serve(PROMPT) == 0  # the policy does choose every other hit
 
 
+@on_blocks
 def test_it_neither_pins_nor_lists_its_conversation(start, monkeypatch):
     engine, calls = start(request_params=True), []
     monkeypatch.setattr(engine.side.actions, "pin", lambda *_: calls.append("pin"))
@@ -98,19 +81,6 @@ def test_it_neither_pins_nor_lists_its_conversation(start, monkeypatch):
     assert calls == ["pin", "list"]
 
 
-def test_its_nan_casts_no_doubt_on_the_kv_that_it_loaded(shared_cluster, monkeypatch):
-    """Only the tier route checks KV that it does not save, on its way to the host cache."""
-    with tier_engine.engines(shared_cluster.endpoints) as start:
-        start().generate(PROMPT[:600])
-        engine, doubted = start(), []
-        engine.non_finite_from = 700
-        monkeypatch.setattr(engine.scheduler.auditor, "observe_non_finite", doubted.append)
-        assert engine.generate(PROMPT, kv_transfer_params=SHIFTED) > 0
-        assert not doubted
-        engine.generate(PROMPT)
-        assert doubted
-
-
 def serve_with(start, params):
     """Return the hit of a new engine after a request with these parameters."""
     start().serve(PROMPT, kv_transfer_params=params)
@@ -118,28 +88,35 @@ def serve_with(start, params):
 
 
 @pytest.mark.parametrize(
-    ("params", "hit"),
-    [
-        ({"max_offload_tokens": 600}, 512),
-        ({"lmcache.skip_save": True}, 0),
-        ({"kvorum": {"save": False}}, 0),
-        ({"kvorum": {"save": False, "user": "ann"}}, 0),
-        ({"kvorum": "save nothing"}, 0),
-        ({"lmcache.tag.user": "ann"}, 0),
-    ],
+    ("params", "hit"), [({"max_offload_tokens": 600}, 512), ({"kvorum": {"save": False}}, 0)]
 )
-def test_both_routes_save_the_same(start, params, hit):
+def test_both_formats_save_the_same(start, params, hit):
     assert serve_with(start, params) == hit
 
 
+@on_blocks
+def test_other_parameters_that_leave_no_hit(start):
+    for params in [
+        {"lmcache.skip_save": True},
+        {"kvorum": {"save": False, "user": "ann"}},
+        {"kvorum": "save nothing"},
+        {"lmcache.tag.user": "ann"},
+    ]:
+        engine = start()
+        engine.serve(PROMPT, kv_transfer_params=params)
+        assert not engine.stored(PROMPT).tokens, params
+
+
+@on_blocks
 def test_equal_tags_share_kv(start):
     start().serve(PROMPT, kv_transfer_params={"lmcache.tag.user": "ann"})
     assert start().serve(PROMPT, kv_transfer_params={"lmcache.tag.user": "ann"}) >= 1024
 
 
-def test_both_routes_load_the_same(start):
-    start().serve(PROMPT[:513])  # for the window
-    start().serve(PROMPT)
+def test_both_formats_load_the_same(start):
+    engine = start()
+    engine.serve(PROMPT[:513])  # for the window
+    engine.serve(PROMPT)
     for params, hit in [
         ({"max_load_tokens": 512}, 512),
         ({"max_load_tokens": 600}, 512),
@@ -147,19 +124,11 @@ def test_both_routes_load_the_same(start):
         ({"lmcache.skip_load": True}, 0),
         ({"kv_load_tiers": [{"medium": "cpu"}]}, 0),
     ]:
-        assert start().serve(PROMPT, kv_transfer_params=params) == hit, params
+        assert engine.serve_cold(PROMPT, kv_transfer_params=params) == hit, params
 
 
 def test_a_request_that_loads_nothing_still_saves(start):
     assert serve_with(start, {"max_load_tokens": 0}) >= 1024
-
-
-def test_the_caps_apply_to_the_host_cache_too(shared_cluster):
-    with tier_engine.engines(shared_cluster.endpoints) as start:
-        engine = start()
-        engine.generate(PROMPT, kv_transfer_params={"max_offload_tokens": 600})
-        assert engine.generate(PROMPT) == 512
-        assert engine.generate(PROMPT, kv_transfer_params={"max_load_tokens": 512}) == 512
 
 
 def test_a_request_that_saves_nothing_is_still_audited(start, monkeypatch):

@@ -20,9 +20,7 @@ def long_time_limits(monkeypatch):
     for limit in (
         "shared.admission.BACKLOG_S_MAX",
         "vllm.planning.lookups._LOOKUP_WAIT_S_MAX",
-        "vllm.direct.scheduler._SAVE_BASE_S",
-        "vllm.direct.scheduler._HELD_SHARE_MAX",
-        "vllm.tier.scheduler._HELD_SHARE_MAX",
-        "vllm.tier.scheduler._LONGER_HIT_WAIT_S",
+        "vllm.scheduler._SAVE_BASE_S",
+        "vllm.scheduler._HELD_SHARE_MAX",
     ):
         monkeypatch.setattr(f"kvorum.client.engines.{limit}", 60.0)

@@ -1,4 +1,4 @@
-"""The direct route's scheduler and workers on host nodes, driven by an engine without vLLM.
+"""The scheduler and the workers with blocks on host nodes, driven by an engine without vLLM.
 
 The engine checks all KV that a request uses, so a test that asserts a hit also asserts its bytes.
 """
@@ -20,10 +20,10 @@ from kvorum.client import Client, Hit, KeyExtras
 from kvorum.client.buffers.shm import PartLocations
 from kvorum.client.engines.shared.audit import link
 from kvorum.client.engines.vllm import scheduler
-from kvorum.client.engines.vllm.messages.transfers import Load, part_of
+from kvorum.client.engines.vllm.messages.transfers import Load, Segment, part_of
 from kvorum.client.engines.vllm.planning import lookups, policies
 from kvorum.client.engines.vllm.waiting import idle, prefetch
-from kvorum.client.engines.vllm.worker import loads, shared_windows, worker
+from kvorum.client.engines.vllm.worker import loads, shared_windows, stored, worker
 from kvorum.client.lowlevel import in_place
 from kvorum.client.lowlevel.chains import ChainOps
 from kvorum.client.lowlevel.in_place import InPlaceReads
@@ -36,7 +36,7 @@ from kvorum.wire.connections.pool import ConnectionPool
 from tests.integration.support.prompts import delete_tail
 from tests.integration.support.settling import eventually
 from tests.integration.support.stray_writes import flip
-from tests.integration.vllm.direct_engine import (
+from tests.integration.vllm.fake_engine import (
     BLOCK,
     NAN_TOKEN,
     PAGE_BYTES,
@@ -57,7 +57,7 @@ STORED = 5 * BLOCK
 def small_windows(monkeypatch, tmp_path):
     """Give a window two blocks, so that a short prompt has several."""
     monkeypatch.setattr(worker, "_WINDOW_BYTES_MAX", 2 * BLOCK_PAGES * PAGE_BYTES)
-    monkeypatch.setattr(worker, "SHARED_MEMORY", tmp_path)
+    monkeypatch.setattr(worker, "_SHARED_MEMORY", tmp_path)
     monkeypatch.setattr(shared_windows, "_FREE_BYTES_MIN", 0)
     monkeypatch.setattr(shared_windows, "_WAIT_S_MAX", 60.0)
 
@@ -119,9 +119,10 @@ def fetches(monkeypatch):
         fetched.extend((block.index, "in place") for block in hit.blocks[:count])
         return count
 
-    def record_fetch(self, running, hit, buffer, checksums, area):
-        fetched.extend((block.index, "shared" if area else "buffer") for block in hit.blocks)
-        return fetch(self, running, hit, buffer, checksums, area)
+    def record_fetch(self, running, target, positions, buffer, checksums, area):
+        blocks = target.hit.blocks[positions.start : positions.stop]
+        fetched.extend((block.index, "shared" if area else "buffer") for block in blocks)
+        return fetch(self, running, target, positions, buffer, checksums, area)
 
     monkeypatch.setattr(InPlaceReads, "read", record_read)
     monkeypatch.setattr(loads.Loader, "_fetch", record_fetch)
@@ -351,10 +352,10 @@ class TestFailedLoads:
         start(ranks=2).serve(PROMPT)
         reader, read = start(ranks=2), loads.Loader._read_in_place
 
-        def fail_in_last_window(self, running, blocks):
+        def fail_in_last_window(self, running, target, blocks):
             if self._context.pages is reader.ranks[1].kv and blocks.start == 4:
                 raise OSError("a failed read")
-            return read(self, running, blocks)
+            return read(self, running, target, blocks)
 
         monkeypatch.setattr(loads.Loader, "_read_in_place", fail_in_last_window)
         assert reader.serve(PROMPT) == 4 * BLOCK
@@ -439,8 +440,8 @@ class TestInPlace:
     @pytest.mark.parametrize("transport", ["shm", "tcp", "grpc"])
     def test_a_block_that_changes_in_the_buffer_is_not_used(self, start, monkeypatch, transport):
         start().serve(PROMPT)
-        load, rewritten = NumpyKv.load, mock.Mock()
-        monkeypatch.setattr(loads, "crc32c", rewritten)
+        load, crc32c = NumpyKv.load, mock.Mock(wraps=stored.crc32c)
+        monkeypatch.setattr(stored, "crc32c", crc32c)
         assert start(transport=transport).serve(PROMPT) == STORED
 
         def damage_second_block(kv, memory, offsets, *args):
@@ -449,7 +450,7 @@ class TestInPlace:
 
         monkeypatch.setattr(NumpyKv, "load", damage_second_block)
         assert start(transport=transport).serve(PROMPT) == BLOCK
-        assert not rewritten.called
+        assert not any(isinstance(call.args[0], memoryview) for call in crc32c.mock_calls)
 
     def test_the_workers_connect_before_the_first_request(self, start, monkeypatch):
         arenas = []
@@ -564,7 +565,7 @@ class TestRanks:
         ):
             hit = part_of(reader.side.client.lookup(prompt), first, 2)
             pages = list(range(1, 1 + hit.tokens // PAGE_TOKENS))
-            rank.worker.start_load(Load("request", hit, 0, pages, 60.0))
+            rank.worker.start_load(Load("request", [Segment(0, BLOCK_PAGES, pages, hit)], 60.0))
             eventually(lambda rank=rank: rank.get_finished(set())[1])
             expected = model_kv(prompt[: 2 * BLOCK], rank.weights, 0, None, None)[
                 :, first * BLOCK :
