@@ -44,8 +44,8 @@ _CHOICES: Final = {
     "own_nodes": "Kvorum on own nodes",
 }
 HEADER: Final = ", ".join(("Situation", "Flags", *_CHOICES.values()))
-COSTS_HEADER: Final = "Route, Operation, Engine, Nodes, Event loops, Limit of one node"
-_ROUTES: Final = {Route.DIRECT: "direct", Route.LATENT: "direct, equal KV", Route.TIER: "tier"}
+COSTS_HEADER: Final = "KV of the ranks, Operation, Engine, Nodes, Event loops, Limit of one node"
+_ROUTES: Final = {Route.DIRECT: "distinct", Route.LATENT: "equal"}
 
 
 def _output(arguments: str) -> str:
@@ -72,7 +72,7 @@ def situations() -> Iterator[list[str]]:
 
 
 def costs() -> Iterator[list[str]]:
-    """Yield a row for each route and operation, with its CPU time in ms per GB."""
+    """Yield a row for each case and operation, with its CPU time in ms per GB."""
     for route, title in _ROUTES.items():
         found = costs_of(route)
         operations = (

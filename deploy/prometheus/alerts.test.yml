@@ -428,7 +428,7 @@ tests:
   - name: KvorumHitsNotLoaded
     interval: 1m
     input_series:
-      - series: kvorum_client_unloaded_tokens_total{job="w",reason="host_cache"}
+      - series: kvorum_client_unloaded_tokens_total{job="w",reason="load_failed"}
         values: 0+5x30 200+50x70
       - series: kvorum_client_unloaded_tokens_total{job="w",reason="no_state"}
         values: 0+50x100
@@ -440,7 +440,7 @@ tests:
         exp_samples: []
       - expr: count by (reason) (ALERTS{alertname="KvorumHitsNotLoaded", alertstate="firing"})
         eval_time: 60m
-        exp_samples: [{labels: '{reason="host_cache"}', value: 1}]
+        exp_samples: [{labels: '{reason="load_failed"}', value: 1}]
 
   - name: KvorumAuditFailed
     interval: 1m

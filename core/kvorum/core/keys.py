@@ -158,7 +158,7 @@ class KnownKeys:
 def blocks_per_segment(block_tokens: int) -> int:
     """Return how many blocks of this size a segment of at most 2,048 tokens holds.
 
-    A longer block, such as a row of vLLM's tier route, is a segment by itself.
+    A longer block, such as a long row of vLLM's connector, is a segment by itself.
     """
     return limits.SEGMENT_TOKENS // block_tokens or 1
 

@@ -28,7 +28,7 @@ class Cause(enum.StrEnum):
 GPU: Final = "gpu"
 """The engine's own prefix cache."""
 OTHER_CACHE: Final = "other_cache"
-"""vLLM's host cache on the tier route, or another connector."""
+"""Another connector of the engine."""
 ENTRIES: Final = (GPU, OTHER_CACHE, *map(str, Source), *map(str, Cause))
 """Their sum is the prompt tokens."""
 

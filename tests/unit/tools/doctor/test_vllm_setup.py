@@ -33,17 +33,17 @@ def read(monkeypatch):
 
 
 def test_the_connectors_cluster_gets_no_credentials_of_another(read):
-    config = kvorum_config(endpoints="127.0.0.1:2", route="tier")
+    config = kvorum_config(endpoints="127.0.0.1:2", format="rows")
     setup = read(kv_transfer_config=config)
     assert (setup.connection.endpoints, setup.connection.token) == (("127.0.0.1:2",), None)
-    assert setup.options == {"route": "tier"}
+    assert setup.options == {"format": "rows"}
     assert read(kv_transfer_config=config, has_endpoint_flag=True).connection == DEFAULT
 
 
 @pytest.mark.parametrize("module_path", [None, "kvorum.client.engines.vllm"])
 def test_the_connector_is_recognized_with_and_without_a_module_path(read, module_path):
-    config = kvorum_config(route="tier") | {"kv_connector_module_path": module_path}
-    assert read(kv_transfer_config=config).options == {"route": "tier"}
+    config = kvorum_config(format="rows") | {"kv_connector_module_path": module_path}
+    assert read(kv_transfer_config=config).options == {"format": "rows"}
 
 
 @pytest.mark.parametrize(

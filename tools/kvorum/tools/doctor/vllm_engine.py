@@ -94,7 +94,7 @@ class Engine(Ranks):
 
     Attributes:
         start_line: the connector's log line.
-        fields: the values in that line, such as "route".
+        fields: the values in that line, such as "format".
         max_model_len: the longest prompt and output.
         has_own_cache: whether vLLM's prefix cache is on.
     """

@@ -36,7 +36,7 @@ _HOSTS_HINT: Final = (
     "run the doctor on every host with --nnodes, --node-rank and --master-addr, "
     "and with --headless on all but node rank 0"
 )
-_SHOWN: Final = re.compile(r".*(dtype|backend|quantization|mode|load_format|route|transport)")
+_SHOWN: Final = re.compile(r".*(dtype|backend|quantization|mode|format|transport)")
 """Arguments and options whose text is safe to print. Numbers always are."""
 _SECRET: Final = re.compile(r"key|token$|secret|password", re.IGNORECASE)
 _SECRET_CHARS_MIN: Final = 4

@@ -198,7 +198,7 @@ def _workload(model: Model, traffic: Traffic, flags: dict[str, Any]) -> Workload
     workload = Workload(
         token_bytes=flags["kv_bytes_per_token"],
         state_bytes=flags["state_size"],
-        route=_route(model, flags),
+        route=Route.LATENT if model.gpu_copies > 1 else Route.DIRECT,
         gpus=gpus,
         gpu_price=flags["gpu_price"],
         prefill_s=tokens / flags["prefill_rate"],
@@ -238,13 +238,6 @@ def _gpu_cache_bytes(model: Model, workload: Workload, memory_bytes: float) -> f
     return free_bytes * distinct / held
 
 
-def _route(model: Model, flags: dict[str, Any]) -> Route:
-    """Return the route that the connector takes by default."""
-    if flags["state_size"] or flags["block_tokens"] > limits.BLOCK_TOKENS_MAX:
-        return Route.TIER
-    return Route.LATENT if model.gpu_copies > 1 else Route.DIRECT
-
-
 def _node_rates(costs: RouteCosts, flags: dict[str, Any]) -> None:
     if (measured := flags["node_rate"]) is not None:
         # It tells how fast the CPUs are, and so the local rate too.
@@ -282,7 +275,7 @@ def _site_with_cpus(workload: Workload, flags: dict[str, Any]) -> Site:
     _node_rates(costs, flags)
     host_price = flags["host_cpus"] * flags["cpu_price"]
     stored_tokens = flags["block_tokens"]
-    if workload.route is Route.TIER:  # it stores short rows in packs
+    if workload.state_bytes:  # such a model has rows, and short ones are stored in packs
         stored_tokens *= max(1, limits.BLOCK_TOKENS_DEFAULT // stored_tokens)
     blocks = math.ceil(workload.traffic.prompt_tokens / stored_tokens)
     memory_price = flags["memory_price"] * flags["node_memory"] / _GIB

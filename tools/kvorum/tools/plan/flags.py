@@ -212,7 +212,7 @@ _HOSTS: Final = {
         None,
         1e6,
         1e12,
-        "A host node's rate of local stores; by default from --host-cpus and the model's route.",
+        "A host node's rate of local stores; by default from --host-cpus and the model.",
     ),
     "remote_rate": _Flag(
         _LINK_RATE, None, 1e6, 1e12, "Its rate with other hosts; by default from --host-cpus."

@@ -12,7 +12,6 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Final, NamedTuple
 
-from kvorum.client.engines.shared.settings import ConnectorSettings
 from kvorum.core import limits
 from kvorum.node.control.memory_budget import chart_arena_bytes
 from kvorum.node.engine.settings import CAPACITY_BYTES_MAX
@@ -30,7 +29,7 @@ from kvorum.tools.plan.estimate import (
     spare_rate,
 )
 from kvorum.tools.plan.flags import POD_BYTES_MIN
-from kvorum.tools.plan.rates import Route, costs_of
+from kvorum.tools.plan.rates import costs_of
 from kvorum.tools.plan.reuse import ReuseCurve
 from kvorum.tools.plan.routing import RoutedCaches
 from kvorum.tools.plan.workload import ZONES, Workload
@@ -38,7 +37,6 @@ from kvorum.tools.plan.workload import ZONES, Workload
 _MIB: Final = 1 << 20
 _GIB: Final = 1 << 30
 _OFFLOAD_BYTES_PER_S_PER_GPU: Final = 25e9
-_TRANSFER_THREADS: Final = ConnectorSettings().transfer_threads
 
 _HOST_CPUS_MIN: Final = 2
 """One for each of a node's processes."""
@@ -302,10 +300,7 @@ class _HostNodes(_HostCache):
 
     def _client_bytes_per_s(self) -> float:
         """Return what an engine loads from its hosts' memory, with up to one CPU for each GPU."""
-        cpus: float = self._workload.gpus
-        if self._workload.route is Route.TIER:  # one process on each host loads for all ranks
-            cpus = min(cpus, _TRANSFER_THREADS * _hosts_per_engine(self._workload, self._site))
-        return cpus * self._costs.local_load.engine_cpu_bytes_per_s
+        return self._workload.gpus * self._costs.local_load.engine_cpu_bytes_per_s
 
     def _cost(self, members: Members, stored: float, restored: float) -> float:
         """Return the monthly cost of the nodes' CPUs, the engines' copies and the members."""

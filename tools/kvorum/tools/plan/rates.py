@@ -1,4 +1,4 @@
-"""The rates of a node, from the CPU time that a GB costs on each route; see docs/reference/plan.md.
+"""The rates of a node, from the CPU time that a GB costs; see docs/reference/plan.md.
 
 The costs are in `route_costs.json`. `python -m bench.host.publish` writes it from a benchmark run.
 """
@@ -22,12 +22,11 @@ _DECODE_BYTES_PER_CPU_S: Final = 2.4 * GB
 
 
 class Route(StrEnum):
-    """How vLLM's connector moves a model's KV."""
+    """Which measured costs apply to a model."""
 
     DIRECT = "direct"
     LATENT = "direct_latent"
-    """The direct route, if several ranks load the same KV."""
-    TIER = "tier"
+    """Several ranks load the same KV."""
 
 
 class Cost(NamedTuple):

@@ -11,7 +11,6 @@ from kvorum.node.control.memory_budget import chart_cold_max
 from kvorum.tools.plan.estimate import GPU_HOSTS, OFFLOAD
 from kvorum.tools.plan.flags import FROM_LOG, format_percent, format_rate, spelled
 from kvorum.tools.plan.helm import quantity
-from kvorum.tools.plan.rates import Route
 from kvorum.tools.plan.workload import ZONES
 from kvorum.tools.text import Table, flag_of, format_count, format_size
 
@@ -94,11 +93,10 @@ def _workload_lines(result: Mapping[str, Any]) -> list[str]:
             f"in {given['weight_size'] / 1e9:,.1f} GB"
         )
     state = f", and {format_size(result['state_bytes'])} per prompt" * bool(result["state_bytes"])
-    route = "tier" if result["route"] == Route.TIER else "direct"
     return [
         model,
         *result["notes"],
-        f"KV: {format_size(result['kv_bytes_per_token'])} per token{state}, on the {route} route",
+        f"KV: {format_size(result['kv_bytes_per_token'])} per token{state}",
         (
             f"A prompt of {given['prompt_tokens']:,} tokens: {format_size(result['prompt_bytes'])}"
             f", computed in {_time(result['prefill_s'])}, "

@@ -193,19 +193,14 @@ def test_cpus_set_the_rates_and_are_charged(plan):
         ((LLAMA_70B,), "direct"),
         ((DEEPSEEK, "--gpu", "h200"), "direct_latent"),
         ((DEEPSEEK, "--gpu", "h200", "--tensor-parallel", "1"), "direct"),
-        ((LLAMA, "--block-tokens", "4k"), "tier"),
-        ((LLAMA, "--state-size", "1MiB"), "tier"),
+        ((LLAMA, "--block-tokens", "4k"), "direct"),
+        ((LLAMA, "--state-size", "1MiB"), "direct"),
     ],
 )
 def test_the_route_selects_the_costs(plan, costs, flags, route):
     costs[route] = DIRECT_COSTS._replace(store=Cost(100, 1_000, 100))
     found = plan(*flags, "--host-cpus", "2")
     assert (found["route"], found["assumptions"]["local_rate"]) == (route, 2e9)
-
-
-def test_sliding_windows_take_the_tier_route(plan, config):
-    layers = ["sliding_attention", "full_attention"] * 40
-    assert plan(model=config(layer_types=layers, sliding_window=128))["route"] == "tier"
 
 
 @pytest.mark.parametrize("route", Route)
@@ -239,11 +234,11 @@ def test_the_flows_limit_a_remote_hit(plan, costs):
     assert hosts["fetch_bytes_per_s"] == close_to(1 / (1 / 4e9 + remote_share / 2e9))
 
 
-@pytest.mark.parametrize(("state_size", "cpus"), [("0", 8), ("1", 3)], ids=["direct", "tier"])
-def test_the_route_sets_the_cpus_with_which_an_engine_loads(plan, state_size, cpus):
+@pytest.mark.parametrize("state_size", ["0", "1"], ids=["blocks", "rows"])
+def test_an_engine_loads_with_a_cpu_for_each_gpu(plan, state_size):
     flags = ("--gpus", "8", "--engines", "1", "--link-rate", "1TB/s", "--state-size", state_size)
     hosts = choice(plan(*HOSTS, *flags), "gpu_hosts")
-    assert hosts["fetch_bytes_per_s"] == close_to(cpus * 4e9)
+    assert hosts["fetch_bytes_per_s"] == close_to(8 * 4e9)
 
 
 def test_offload_gets_the_same_disks_at_the_same_price(plan):

@@ -224,7 +224,7 @@ def _cache_sizes(attentions: Sequence[Attention], states: Sequence[int], ranks: 
 def _block_tokens(
     attentions: Sequence[Attention], states: Sequence[int], copies: int, ranks: int
 ) -> int:
-    """Return the connector's block size. On its tier route, that is vLLM's largest."""
+    """Return the connector's block size. With rows, that is vLLM's largest."""
     layer_bytes = [
         size for one in attentions if (size := one.token_bytes or one.window_token_bytes)
     ]
