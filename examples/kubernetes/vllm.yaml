@@ -52,11 +52,11 @@ spec:
           readinessProbe:
             httpGet: {path: /health, port: http}
           resources:
-            # All that the engine uses: 9Gi, and three quarters of /dev/shm. If the host runs out of
+            # All that the engine uses: 9Gi, and /dev/shm. If the host runs out of
             # memory, the kernel then kills the cache and not the engine. Raise it for a larger model.
             # 1Gi of it is for the page tables of an arena of 512Gi without huge pages. Each GPU
             # needs that again.
-            requests: {memory: 24Gi}
+            requests: {memory: 11Gi}
             limits: {nvidia.com/gpu: 1}
           volumeMounts:
             - {name: kvorum, mountPath: /etc/kvorum/client, readOnly: true}
@@ -66,9 +66,9 @@ spec:
         - name: kvorum
           secret: {secretName: kvorum-client}
         - name: shm
-          # Hybrid and sliding-window models use up to three quarters of it as a host cache. 15Gi hold
-          # a prompt of 128k tokens of Gemma 4. If you raise this limit, also raise the request above.
-          emptyDir: {medium: Memory, sizeLimit: 20Gi}
+          # vLLM's processes communicate through it, and ranks with latent attention share what they
+          # fetch. If you raise this limit, also raise the request above.
+          emptyDir: {medium: Memory, sizeLimit: 2Gi}
         # The socket of this host's node, for shared memory. If the release has no host nodes,
         # remove this volume, its mount and KVORUM_HOST: the connector takes each to mean that it has.
         - name: kvorum-host
