@@ -32,6 +32,7 @@ from kvorum.client.engines.vllm.engine.ranks import Position
 from kvorum.client.engines.vllm.messages import transfers as messages
 from kvorum.client.engines.vllm.messages.handshake import Session
 from kvorum.client.engines.vllm.worker import worker
+from kvorum.client.engines.vllm.worker.context import Part
 from kvorum.client.lowlevel import access
 from kvorum.core import limits
 from kvorum.tools.text import Table
@@ -46,6 +47,7 @@ _GB: Final = 1e9
 _CODECS: Final = ("raw", "lossless")
 _PAGE_TOKENS: Final = 16
 _BLOCK_TOKENS: Final = 128
+_BLOCK_PAGES: Final = _BLOCK_TOKENS // _PAGE_TOKENS
 _PROMPT_TOKENS: Final = 1_024
 _TOKEN_BYTES: Final = 128 << 10
 _TIMEOUT_S: Final = 60.0
@@ -90,9 +92,8 @@ class Engine:
         access.locate_parts(self._client)
         session = Session(fingerprint, secrets.token_hex(8), 1, {(0, 0): socket.gethostname()})
         kv: Any = NumpyKv(self._array)
-        self._worker = worker.Worker(
-            settings, kv, session, _PAGE_TOKENS, Position(0, 0), formats={}
-        )
+        parts = {0: [Part(kv, _BLOCK_PAGES, formats={})]}
+        self._worker = worker.Worker(settings, parts, session, Position(0, 0))
 
     def store(self, size_bytes: float, bytes_per_s: float) -> None:
         """Save new prompts of that size in total, at the pace of a prefill."""
@@ -100,9 +101,9 @@ class Engine:
         for number in range(1, int(size_bytes / self.prompt_bytes) + 1):
             prompt = np.random.default_rng(next(self._ids)).integers(8, 50_000, _PROMPT_TOKENS)
             self.prompts.append(prompt)
-            pages = list(range(self._pages))
-            save = messages.Save(next(self._ids), prompt, KeyExtras(), 0, pages, _TIMEOUT_S)
-            self._worker.start_save(save)
+            blocks = messages.PromptBlocks(prompt, KeyExtras(), 0)
+            segment = messages.Segment(0, _BLOCK_PAGES, list(range(self._pages)), blocks)
+            self._worker.start_save(messages.Save(next(self._ids), [segment], _TIMEOUT_S))
             self._worker.finish_saves()
             due_s = started_s + number * self.prompt_bytes / bytes_per_s
             time.sleep(max(due_s - time.monotonic(), 0))
@@ -119,7 +120,8 @@ class Engine:
         if not hit.tokens:
             return 0, 0.0
         pages = list(range(self._pages, self._pages + hit.tokens // _PAGE_TOKENS))
-        self._worker.start_load(messages.Load("request", hit, 0, pages, _TIMEOUT_S))
+        segment = messages.Segment(0, _BLOCK_PAGES, pages, hit)
+        self._worker.start_load(messages.Load("request", [segment], _TIMEOUT_S))
         while not (loads := self._worker.take_results()[0].loads):
             time.sleep(_POLL_S)
         seconds, loaded = time.perf_counter() - started_s, loads[0].pages

@@ -1,6 +1,6 @@
 """What naming a user and a salt costs, and how long an erasure takes: `python -m bench.erasure`.
 
-The engine is the tests' stand-in for vLLM on the direct route, with the connector's real scheduler
+The engine is the tests' stand-in for vLLM, with the connector's real scheduler
 side and worker, but without a model. bench/README.md has the method.
 """
 
@@ -32,10 +32,10 @@ from kvorum.client.ops.calls import writing_as
 from kvorum.client.prompts import PromptStore, delete_user
 from kvorum.core.owners import with_owner
 from tests import machine_lock
-from tests.integration.vllm import direct_engine, fake_scheduler
+from tests.integration.vllm import fake_engine, fake_scheduler
 from tests.integration.vllm.fakes import PAGE_TOKENS, FakeBlocks, FakeCache, FakePage, FakeRequest
 
-_BLOCK = direct_engine.BLOCK
+_BLOCK = fake_engine.BLOCK
 _PROMPT_TOKENS = 313 * _BLOCK - 1
 """The answer's first token completes a block, so a request has two saves, like a long one."""
 _PROMPT_BLOCKS = _PROMPT_TOKENS // _BLOCK
@@ -93,7 +93,7 @@ class PrefixCache(FakeCache):
             self.block_pool.touch(pages)
 
 
-def serve(engine: direct_engine.Engine, traffic: Traffic, count: int, rate: float) -> None:
+def serve(engine: fake_engine.Engine, traffic: Traffic, count: int, rate: float) -> None:
     """Run requests that arrive at a steady rate, and their saves."""
     started_s, sent = time.monotonic(), 0
     while sent < count or engine.scheduler.has_requests():
@@ -111,7 +111,7 @@ def _compute_nothing(*_: object) -> None:
     """Stand for the model, whose KV is then all zeros."""
 
 
-def stored_blocks(engine: direct_engine.Engine) -> int:
+def stored_blocks(engine: fake_engine.Engine) -> int:
     """Return the blocks that the engine's worker has stored so far."""
     client = engine.ranks[0].worker._context.client.result()  # noqa: SLF001  # no accessor
     return sum(client.stats.stored_blocks.values())
@@ -148,9 +148,9 @@ def request_costs(
         yield {"requests": kind} | {name: round(value, 2) for name, value in medians.items()}
 
 
-def open_engine(cluster: LocalCluster) -> direct_engine.Engine:
+def open_engine(cluster: LocalCluster) -> fake_engine.Engine:
     """Return an engine on the first host."""
-    return direct_engine.Engine(
+    return fake_engine.Engine(
         secrets.token_hex(8),
         pages=_PAGES,
         step_tokens=8_192,
@@ -196,7 +196,7 @@ def probe(clients: Sequence[Client], is_done: Callable[[], bool]) -> dict[str, A
 
 def erasure_time(cluster: LocalCluster, blocks: int, users: int) -> dict[str, Any]:
     """Store prompts on all hosts, and time the erasure of one of their users."""
-    fingerprint = direct_engine.session_of("erased", "writer").fingerprint
+    fingerprint = fake_engine.session_of("erased", "writer").fingerprint
     with contextlib.ExitStack() as stack:
         store = stack.enter_context(PromptStore(cluster.endpoints, timeout_s=_START_S))
         clients = [
@@ -244,7 +244,7 @@ def main(rounds: int, requests: int, rate: float, blocks: int, users: int) -> No
     settings = LocalSettings(hosts=2, memory_bytes=size_bytes, start_s=_START_S, node_flags=flags)
     with (
         LocalCluster(settings) as cluster,
-        mock.patch.object(direct_engine.Rank, "compute", _compute_nothing),
+        mock.patch.object(fake_engine.Rank, "compute", _compute_nothing),
         mock.patch.object(fake_scheduler, "FakeCache", PrefixCache),
     ):
         for costs in request_costs(cluster, rounds, requests, rate) if rounds else ():

@@ -51,15 +51,8 @@ def _choices(flag: str, name: str, values: list[str]) -> Any:  # noqa: ANN401  #
     show_default=True,
     help="The size of a prompt in the parts with real bytes.",
 )
-@click.option(
-    "--row-tokens",
-    type=click.Choice(["16", "32", "64", "128"]),
-    default="16",
-    show_default=True,
-    help="The tokens of a row on the tier route.",
-)
 @click.option("--json", "as_json", is_flag=True, help="Print JSON instead of tables.")
-def main(*, real_mib: int, row_tokens: str, as_json: bool, **selected: Any) -> None:  # noqa: ANN401  # the other flags
+def main(*, real_mib: int, as_json: bool, **selected: Any) -> None:  # noqa: ANN401  # the other flags
     """Run the benchmark. Progress and errors go to stderr."""
     if not native.ENABLED:
         raise click.ClickException(f"the C module is required, but is {native.DESCRIPTION}")
@@ -67,8 +60,7 @@ def main(*, real_mib: int, row_tokens: str, as_json: bool, **selected: Any) -> N
     with contextlib.redirect_stdout(sys.stderr):  # vLLM logs to stdout
         from bench.host import measure  # noqa: PLC0415  # importing vLLM would delay --help
 
-        sizes = {"real_bytes": real_mib << 20, "row_tokens": int(row_tokens)}
-        for row in measure.rows(measure.Selection(**selected, **sizes)):
+        for row in measure.rows(measure.Selection(**selected, real_bytes=real_mib << 20)):
             rows.append(row)
             outcome = "; ".join(row["errors"]) or "ok"
             print(f"{time.monotonic() - started_s:4.0f} s  {report.label(row)}: {outcome}")

@@ -5,14 +5,13 @@ All ranks run in this process. A GPU copies its pages by DMA, so those copies ar
 
 from __future__ import annotations
 
-import contextlib
 import functools
 import itertools
 import secrets
 import time
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
-from typing import Final, Protocol, TypeAlias
+from typing import Final, TypeAlias
 from unittest import mock
 
 import numpy as np
@@ -21,27 +20,25 @@ import torch
 
 from bench.host.shapes import Shape
 from kvorum.client import ClientSettings, Fingerprint, Hit, KeyExtras
-from kvorum.client.engines.shared.keyed import KeyedStore, keyed_fingerprint
 from kvorum.client.engines.shared.settings import ConnectorSettings
 from kvorum.client.engines.vllm.engine.ranks import Position
-from kvorum.client.engines.vllm.formats.row_store import Names, Row, RowGroup, RowStore
 from kvorum.client.engines.vllm.messages import transfers as messages
 from kvorum.client.engines.vllm.messages.handshake import Session
-from kvorum.client.engines.vllm.tier.mover import Assignment, Move, MoveKind, Mover
 from kvorum.client.engines.vllm.transfer import crc_tables
 from kvorum.client.engines.vllm.transfer.cpu import CpuPages
 from kvorum.client.engines.vllm.transfer.layout import PageLayout
 from kvorum.client.engines.vllm.transfer.pages import Gathered, PageTable
 from kvorum.client.engines.vllm.worker import worker
+from kvorum.client.engines.vllm.worker.context import Part
 from kvorum.client.lowlevel import access
 from kvorum.client.lowlevel.in_place import Checksums
 from kvorum.core import limits
-from kvorum.tools.plan.rates import Route
 
 Prompt: TypeAlias = npt.NDArray[np.uint32]
 
 _PAGE_TOKENS: Final = 16
 _BLOCK_TOKENS: Final = limits.BLOCK_TOKENS_DEFAULT
+_BLOCK_PAGES: Final = _BLOCK_TOKENS // _PAGE_TOKENS
 _STEP_TOKENS: Final = 8_192
 """One step of a chunked prefill."""
 _QUEUED_STEPS_MAX: Final = 4
@@ -50,19 +47,6 @@ _TIMEOUT_S: Final = 120.0
 _LOOKUP_S: Final = 5.0
 _STALL_S: Final = 10.0
 _POLL_S: Final = 0.01
-
-
-class Engine(Protocol):
-    """One engine. One thread at a time calls it."""
-
-    def store(self, prompt: Prompt) -> int:
-        """Look a new prompt up and save it step by step; return the tokens that were stored."""
-
-    def load(self, prompt: Prompt) -> int:
-        """Look a prompt up and load it; return the tokens that all ranks received."""
-
-    def close(self) -> None:
-        """Close its workers and clients."""
 
 
 class _Settings(ConnectorSettings):
@@ -91,22 +75,13 @@ def patch_device_copies() -> None:
     mock.patch.multiple(CpuPages, load=load, gather=gather, loads_whole_hits=True).start()
 
 
-def start(
-    name: str, shape: Shape, options: dict[str, str], *, row_tokens: int, has_payload: bool
-) -> Engine:
-    """Return an engine of a shape, which is connected to its host node."""
-    settings = _Settings.parse(options)
-    if shape.route is Route.TIER:
-        return _TierEngine(name, shape, settings, row_tokens, has_payload=has_payload)
-    return _DirectEngine(name, shape, settings, has_payload=has_payload)
-
-
-class _DirectEngine:
-    """A client for the scheduler's lookups, and a `Worker` for each rank."""
+class Engine:
+    """A client for the scheduler's lookups, and a `Worker` for each rank. Not thread-safe."""
 
     def __init__(
-        self, name: str, shape: Shape, settings: ConnectorSettings, *, has_payload: bool
+        self, name: str, shape: Shape, options: dict[str, str], *, has_payload: bool
     ) -> None:
+        settings = _Settings.parse(options)
         parts = shape.ranks // shape.replicas
         fingerprint = Fingerprint(
             **dict.fromkeys(("model", "weights_revision", "tokenizer", "adapter", "rope"), name),
@@ -131,26 +106,20 @@ class _DirectEngine:
         self._workers = []
         for rank in range(ranks):
             page = torch.zeros((1, _PAGE_TOKENS * shape.rank_token_bytes), dtype=torch.uint8)
-            kv, position = CpuPages(PageLayout([page], 1)), Position(0, rank)
-            self._workers.append(
-                worker.Worker(settings, kv, session, _PAGE_TOKENS, position, formats={})
-            )
+            own = {0: [Part(CpuPages(PageLayout([page], 1)), _BLOCK_PAGES, formats={})]}
+            self._workers.append(worker.Worker(settings, own, session, Position(0, rank)))
 
     def store(self, prompt: Prompt) -> int:
+        """Look a new prompt up and save it step by step; return the tokens that were stored."""
         self._look_up(prompt)
         previous_id = -1
         for number, step in enumerate(_steps(len(prompt), _STEP_TOKENS)):
             if number % _QUEUED_STEPS_MAX == 0:
                 self._finish_saves()
-            save = messages.Save(
-                save_id=next(self._save_ids),
-                tokens=prompt[: step.stop],
-                extras=KeyExtras(),
-                first_block=step.start // _BLOCK_TOKENS,
-                pages=[0] * (len(step) // _PAGE_TOKENS),
-                timeout_s=_TIMEOUT_S,
-                previous_id=previous_id,
-            )
+            first_block = step.start // _BLOCK_TOKENS
+            blocks = messages.PromptBlocks(prompt[: step.stop], KeyExtras(), first_block)
+            segment = messages.Segment(0, _BLOCK_PAGES, [0] * (len(step) // _PAGE_TOKENS), blocks)
+            save = messages.Save(next(self._save_ids), [segment], _TIMEOUT_S, previous_id)
             previous_id = save.save_id
             for rank in self._workers:
                 rank.start_save(save)
@@ -159,15 +128,18 @@ class _DirectEngine:
         return len(prompt) if all(result.is_stored for result in results) else 0
 
     def load(self, prompt: Prompt) -> int:
+        """Look a prompt up and load it; return the tokens that all ranks received."""
         hit = self._look_up(prompt)
         if not hit.tokens:
             return 0
-        load = messages.Load("request", hit, 0, [0] * (hit.tokens // _PAGE_TOKENS), _TIMEOUT_S)
+        segment = messages.Segment(0, _BLOCK_PAGES, [0] * (hit.tokens // _PAGE_TOKENS), hit)
+        load = messages.Load("request", [segment], _TIMEOUT_S)
         for rank in self._workers:
             rank.start_load(load)
         return _PAGE_TOKENS * min(map(_loaded_pages, self._workers))
 
     def close(self) -> None:
+        """Close its workers and clients."""
         for rank in self._workers:
             rank.close()
         self._client.close()
@@ -180,52 +152,6 @@ class _DirectEngine:
         """Return a hit as it arrives in another process."""
         hit = self._client.lookup(prompt, extras=KeyExtras(), budget_s=_LOOKUP_S)
         return replace(hit, billed=None)
-
-
-class _TierEngine:
-    """A `Mover` for one group of full attention. Its host cache holds the rows of one step."""
-
-    def __init__(
-        self,
-        name: str,
-        shape: Shape,
-        settings: ConnectorSettings,
-        row_tokens: int,
-        *,
-        has_payload: bool,
-    ) -> None:
-        self._row_tokens = row_tokens
-        self._step_rows = _STEP_TOKENS // row_tokens
-        self._move_ids = itertools.count()
-        self._store = KeyedStore(settings, keyed_fingerprint(name, "rows"), row_tokens)
-        groups = {0: RowGroup(row_tokens, is_sparse=False, extra_rows=0)}
-        self._rows = RowStore(self._store, groups, row_tokens * shape.token_bytes, 0)
-        cache = np.empty(_STEP_TOKENS * shape.token_bytes, np.uint8)
-        if has_payload:
-            cache.fill(1)
-        threads = settings.transfer_threads
-        self._mover = Mover(self._rows, cache.data, Assignment({}), threads, lambda _: None)
-
-    def store(self, prompt: Prompt) -> int:
-        names = self._rows.find(prompt, KeyExtras(), _LOOKUP_S).names
-        steps = _steps(len(prompt) // self._row_tokens, self._step_rows)
-        return self._move(MoveKind.SAVE, names, steps)
-
-    def load(self, prompt: Prompt) -> int:
-        found = self._rows.find(prompt, KeyExtras(), _LOOKUP_S)
-        return self._move(MoveKind.LOAD, found.names, [range(found.tokens // self._row_tokens)])
-
-    def close(self) -> None:
-        with contextlib.closing(self._store):
-            self._mover.close()
-
-    def _move(self, kind: MoveKind, names: Names, moves: Iterable[range]) -> int:
-        """Run moves of numbered rows, and return the tokens that were moved."""
-        for numbers in moves:
-            slots = {Row(0, number): number % self._step_rows for number in numbers}
-            self._mover.start(Move(next(self._move_ids), kind, slots, names, _TIMEOUT_S))
-        self._mover.drain()
-        return self._row_tokens * sum(len(result.rows) for result in self._mover.take_results())
 
 
 def _steps(count: int, size: int) -> Sequence[range]:

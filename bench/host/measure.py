@@ -52,7 +52,6 @@ class Selection:
     operations: Collection[str]
     parts: Collection[str]
     real_bytes: int
-    row_tokens: int
 
 
 def rows(selection: Selection) -> Iterator[Row]:
@@ -150,11 +149,10 @@ class _Run(contextlib.ExitStack):
         """Return new engines on a host."""
         started = []
         for _ in range(count):
-            engine = engines.start(
+            engine = Engine(
                 self._name,
                 self._shape,
                 self._hosts.connector_options(host),
-                row_tokens=self._selection.row_tokens,
                 has_payload=self._part != results.SERIAL,
             )
             self.callback(engine.close)

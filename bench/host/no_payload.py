@@ -26,8 +26,6 @@ def patch_client() -> None:
     """Leave out the payload work of this process's connectors."""
     _patch_checksums()
     _replace("kvorum.wire.connections.shared_memory.StagingArea.use_huge_pages", lambda _: None)
-    # The tier route compares a tag at the end of each block, which now reads as zeros.
-    _replace("kvorum.client.engines.shared.keyed._layout_tag", lambda _: bytes(8))
 
 
 def patch_node() -> None:

@@ -36,6 +36,4 @@ SHAPES: Final = {
     "llama-3-8b": Shape(Route.DIRECT, engines=8, ranks=1, rank_token_bytes=128 << 10),
     "llama-3-70b": Shape(Route.DIRECT, engines=1, ranks=8, rank_token_bytes=40 << 10),
     "deepseek-v3": Shape(Route.LATENT, engines=1, ranks=8, rank_token_bytes=61 * 576 * 2),
-    # One process moves the rows of all ranks. These are the layers with full attention.
-    "gpt-oss-120b": Shape(Route.TIER, engines=1, ranks=1, rank_token_bytes=36 << 10),
 }

@@ -186,11 +186,14 @@ def _report_paced(flags: argparse.Namespace) -> str:
     count = flags.conversations or scale.conversations
     scale = scale._replace(tokens_per_s=tokens_per_s, conversations=count)
     names = [name for name in workloads.WORKLOADS if name in (flags.workloads or [name])]
-    systems = [*flags.systems, *[baseline.SYSTEM] * bool(flags.baseline)]
+    systems = list(flags.systems)
+    if flags.baseline:
+        systems += [name + baseline.SUFFIX for name in flags.systems if name.startswith("kvorum")]
     measured: list[Row] = []
     for system in systems * flags.rounds:
-        if system == baseline.SYSTEM:
-            measured += baseline.rows(flags.baseline, names, scale)
+        if system.endswith(baseline.SUFFIX):
+            own = system.removesuffix(baseline.SUFFIX)
+            measured += baseline.rows(flags.baseline, own, names, scale)
         else:
             measured += measurement.rows([system], names, scale)
     rounds = defaultdict[tuple[object, object], list[Row]](list)
@@ -286,7 +289,7 @@ def _parse_flags() -> argparse.Namespace:
         "--baseline",
         type=Path,
         metavar="CHECKOUT",
-        help="with --paced: also run the host nodes and the connector of another built checkout",
+        help="with --paced: also run Kvorum's systems from another built checkout",
     )
     parser.add_argument("--json", action="store_true", help="print one JSON object")
     _add_gpu_flags(parser)

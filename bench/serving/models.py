@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 VOCABULARY: Final = 1_024
 RUNNING_REQUESTS: Final = 4
@@ -46,6 +46,18 @@ PACED_LONG: Final = PACED | {"num_hidden_layers": 5, "max_position_embeddings": 
 """A sixteenth of its layers, so that prompts of 16 times the length fit in the same caches."""
 LAYER_TOKEN_BYTES: Final = 512
 """The KV of one token in one layer of those."""
+
+
+def with_windows(model: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a paced model with a layer of Gemma 3's sliding window before each of its own."""
+    layers = ["sliding_attention", "full_attention"] * model["num_hidden_layers"]
+    return {
+        **model,
+        "model_type": "gemma3_text",
+        "num_hidden_layers": len(layers),
+        "layer_types": layers,
+        "sliding_window": 1_024,
+    }
 
 
 def save(model: Mapping[str, object], directory: Path) -> None:

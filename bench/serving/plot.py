@@ -23,7 +23,7 @@ _SYSTEMS: Final = {
     "lmcache": ("LMCache with disk and peers", "0.7"),
     "mooncake": ("Mooncake Store over TCP", "0.7"),
     "kvorum_hosts": ("Kvorum, host nodes", "C0"),
-    "kvorum_tier": ("Kvorum, host nodes, tier route", "#8fbbd9"),
+    "kvorum_windows": ("Kvorum, host nodes, a model with windows", "#8fbbd9"),
     "kvorum": ("Kvorum, members over TLS", "#8fbbd9"),
 }
 """The label and the color of each."""

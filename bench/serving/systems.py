@@ -98,15 +98,14 @@ class Kvorum(System):
         self._cluster.kill_zone("a")
 
     def recomputed_tokens(self) -> int:
-        """The tier route reports a hit only once it is loaded, but the direct route before."""
+        """The connector reports a hit before it has loaded it."""
         tokens = 0.0
         for engine, port in zip(self.engines, self._metrics_ports, strict=True):
-            if "route=direct" in engine.log:
-                own = read_url(f"http://{LOOPBACK}:{port}/metrics")
-                tokens += metric(
-                    engine.get("/metrics"), "vllm:prompt_tokens_by_source_total", "external"
-                )
-                tokens -= metric(own, "kvorum_client_cached_tokens_total")
+            own = read_url(f"http://{LOOPBACK}:{port}/metrics")
+            tokens += metric(
+                engine.get("/metrics"), "vllm:prompt_tokens_by_source_total", "external"
+            )
+            tokens -= metric(own, "kvorum_client_cached_tokens_total")
         return int(tokens)
 
     def check(self) -> None:

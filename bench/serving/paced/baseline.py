@@ -16,7 +16,7 @@ from typing import Final
 from bench.serving.paced.workloads import LONG, Scale
 from bench.serving.report import Row
 
-SYSTEM: Final = "baseline"
+SUFFIX: Final = "@baseline"
 
 
 def problem(checkout: Path) -> str:
@@ -26,15 +26,15 @@ def problem(checkout: Path) -> str:
     return ""
 
 
-def rows(checkout: Path, names: Sequence[str], scale: Scale) -> list[Row]:
+def rows(checkout: Path, system: str, names: Sequence[str], scale: Scale) -> list[Row]:
     """Return a row for each workload."""
     roots = sorted(str(package.parent.resolve()) for package in checkout.glob("*/kvorum"))
     command = [
-        *(sys.executable, "-m", "bench.serving", "--paced", "--json", "--systems=kvorum_hosts"),
+        *(sys.executable, "-m", "bench.serving", "--paced", "--json", f"--systems={system}"),
         *(f"--conversations={scale.conversations}", f"--tokens-per-s={scale.tokens_per_s}"),
         *(["--long"] if scale.shape == LONG.shape else []),
         *("--workloads", *names),
     ]
     variables = os.environ | {"PYTHONPATH": os.pathsep.join(roots)}
     measured = json.loads(subprocess.check_output(command, env=variables))
-    return [row | {"system": SYSTEM} for row in measured["rounds"]]
+    return [row | {"system": system + SUFFIX} for row in measured["rounds"]]

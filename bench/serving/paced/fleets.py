@@ -18,7 +18,7 @@ from typing import Final
 import psutil
 
 from bench.serving import models
-from bench.serving.forked import ForkedLmcache, ForkedScript, ForkedVllm
+from bench.serving.forked import ForkedLmcache, ForkedScript, ForkedVllm, saved_model
 from bench.serving.paced import gpu
 from bench.serving.paced.mooncake import MooncakeStore
 from bench.serving.paced.workloads import (
@@ -59,12 +59,9 @@ class Fleet:
     Machines are numbered: first the hosts, and then any others that the cache needs.
     """
 
-    def __init__(self, model: Path, scale: Scale) -> None:
-        self._arguments = [
-            *models.arguments(model, scale.gpu_cache_bytes, "bfloat16"),
-            f"--block-size={gpu.PAGE_TOKENS}",
-            "--shutdown-timeout=20",
-        ]
+    has_windows = False
+
+    def __init__(self, scale: Scale) -> None:
         self._scale = scale
         self._stack = contextlib.ExitStack()
         self._engines: list[ForkedVllm] = []
@@ -75,7 +72,11 @@ class Fleet:
     @contextlib.contextmanager
     def running(self) -> Iterator[None]:
         """Run the cache and the engines."""
+        model = self._scale.model
+        if self.has_windows:
+            model = models.with_windows(model)
         with self._stack as stack:
+            self._model = stack.enter_context(saved_model(model))
             self._directory = Path(stack.enter_context(tempfile.TemporaryDirectory()))
             self._cache_pids = self._start_cache()
             self._engines += start_all(stack, map(self._new_engine, range(len(ENGINE_HOSTS))))
@@ -160,7 +161,12 @@ class Fleet:
     def _new_engine(self, number: int) -> ForkedVllm:
         host, counts_path = ENGINE_HOSTS[number], self._directory / f"gpu-{number}"
         prepare = partial(_prepare_engine, self._variables(host), counts_path, self._scale)
-        return ForkedVllm(self._arguments, self._transfer_config(host), prepare)
+        arguments = [
+            *models.arguments(self._model, self._scale.gpu_cache_bytes, "bfloat16"),
+            f"--block-size={gpu.PAGE_TOKENS}",
+            "--shutdown-timeout=20",
+        ]
+        return ForkedVllm(arguments, self._transfer_config(host), prepare)
 
     def _roots(self) -> list[tuple[int, int]]:
         """Return the machine and the first process of each server."""
@@ -186,8 +192,7 @@ class OffloadWithDisk(Offload):
     def _transfer_config(self, host: int) -> object:
         return super()._transfer_config(
             host,
-            spec_name="CpuTieringSpec",
-            spec_module_path="kvorum.client.engines.vllm.tier.cpu",
+            spec_name="TieringSpec",
             secondary_tiers=[{"type": "fs", "root_dir": str(self._disk(host))}],
         )
 
@@ -371,12 +376,10 @@ class KvorumHosts(_KvorumFleet):
         return {"KVORUM_HOST": self._cluster.hosts[host].name}
 
 
-class KvorumTier(KvorumHosts):
-    """The same on the connector's tier route, whose host caches come on top of the arenas."""
+class KvorumWindows(KvorumHosts):
+    """The same with a model that also has layers with a sliding window."""
 
-    def _transfer_config(self, host: int) -> object:
-        host_cache_bytes = self._scale.gpu_cache_bytes
-        return super()._transfer_config(host, route="tier", cpu_bytes_to_use=host_cache_bytes)
+    has_windows = True
 
 
 class KvorumMemory(KvorumHosts):
@@ -393,7 +396,7 @@ FLEETS: Final[Mapping[str, type[Fleet]]] = {
     "lmcache": Lmcache,
     "mooncake": Mooncake,
     "kvorum": Kvorum,
-    "kvorum_tier": KvorumTier,
+    "kvorum_windows": KvorumWindows,
     "kvorum_memory": KvorumMemory,
     "kvorum_hosts": KvorumHosts,
 }

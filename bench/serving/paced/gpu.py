@@ -7,20 +7,14 @@ page is the same noise, so KV is a function of the prefix, as a real model's is.
 from __future__ import annotations
 
 import time
-from collections import deque
 from collections.abc import Mapping, Sequence
-from functools import partial
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Final, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
 
 PAGE_TOKENS: Final = 128
-CHECK_TOKENS_PER_TOKEN: Final = 0.001
-"""The cost of the check for non-finite KV. It makes three passes over a token's 40 KiB, which take
-an H100 about 0.05 µs at 2.5 TB/s. Computing the token takes it 50 µs."""
 _MARK_STRIDE_WORDS: Final = 509
 """Under 4 KiB, and prime so that marks fall on both keys and values."""
 _POSITION_FACTORS: Final = np.random.default_rng(1).integers(1 << 64, size=1 << 17, dtype=np.uint64)
@@ -56,15 +50,19 @@ def _finite(words: Words) -> Words:
 
 
 class MarkedKv:
-    """An engine's KV cache, given as [page, word] for each layer."""
+    """A group of an engine's KV cache, given as [page, word] for each layer.
 
-    def __init__(self, layers: Sequence[Words]) -> None:
+    Groups share their memory, so they have the same noise. A window changes the marks.
+    """
+
+    def __init__(self, layers: Sequence[Words], window: int = 0) -> None:
+        self._window = window
         shape = len(layers), 1, layers[0].shape[1]
         noise = np.random.default_rng(0).integers(1 << 64, size=shape, dtype=np.uint64)
         for layer, page in zip(layers, _finite(noise), strict=True):
             layer[:] = page
         self._layers = [layer[:, ::_MARK_STRIDE_WORDS] for layer in layers]
-        self._factors = noise[:, :, ::_MARK_STRIDE_WORDS] | np.uint64(1)
+        self._factors = noise[:, :, ::_MARK_STRIDE_WORDS] + np.uint64(window) | np.uint64(1)
         self._previous_ends: dict[str, int] = {}
 
     def step(self, chunks: Mapping[str, Chunk]) -> Counts:
@@ -74,10 +72,11 @@ class MarkedKv:
             digests = _page_digests(tokens)
             first = start // PAGE_TOKENS
             if first and self._previous_ends.get(request) != start:
-                cached = np.array(pages[:first])
+                begin = max(start - self._window + 1, 0) // PAGE_TOKENS if self._window else 0
+                cached = np.array(pages[begin:first])
                 found = np.stack([layer[cached] for layer in self._layers])
-                wrong += int((found != self._marks(digests[:first])).any(axis=(0, 2)).sum())
-                checked += first
+                wrong += int((found != self._marks(digests[begin:first])).any(axis=(0, 2)).sum())
+                checked += len(cached)
             written = np.array(pages[first : len(digests)])
             for layer, marks in zip(self._layers, self._marks(digests[first:]), strict=True):
                 layer[written] = marks
@@ -96,27 +95,6 @@ def _page_digests(tokens: NDArray[np.int32]) -> Words:
     return np.add.reduceat(terms, range(0, len(tokens), PAGE_TOKENS)).cumsum()
 
 
-class PacedChecks:
-    """Replaces the connector's check for non-finite KV, which a GPU runs beside its steps.
-
-    The save waits for the check's time, and the next step is longer by it. Thread-safe.
-    """
-
-    def __init__(self, tokens_per_s: float) -> None:
-        self._page_s = PAGE_TOKENS * CHECK_TOKENS_PER_TOKEN / tokens_per_s
-        self._unpaid_s: deque[float] = deque()
-
-    def launch(self, pages: Sequence[int]) -> SimpleNamespace:
-        """Return a `Verdict` that finds nothing: `MarkedKv` writes only finite values."""
-        seconds = len(pages) * self._page_s
-        self._unpaid_s.append(seconds)
-        return SimpleNamespace(first_non_finite=partial(time.sleep, seconds))
-
-    def take_s(self) -> float:
-        """Return the time of the checks since the last call."""
-        return sum(self._unpaid_s.popleft() for _ in range(len(self._unpaid_s)))
-
-
 class _Event:
     """A CUDA event for Mooncake's connector. A step has written its pages before it returns."""
 
@@ -131,12 +109,9 @@ def install(counts_path: Path, tokens_per_s: float, step_tokens: int) -> None:
     """Replace vLLM's model runner in this process and in those that it forks."""
     import torch  # noqa: PLC0415  # only the forked processes have it loaded
     from vllm import _custom_ops  # noqa: PLC0415  # likewise
+    from vllm.v1.kv_cache_interface import KVCacheGroupSpec  # noqa: PLC0415  # likewise
     from vllm.v1.worker import cpu_worker  # noqa: PLC0415  # likewise
 
-    from kvorum.client.engines.vllm.model import finite  # noqa: PLC0415  # likewise
-
-    checks = PacedChecks(tokens_per_s)
-    finite.FiniteCheck.launch = checks.launch
     torch.cuda.Event = _Event
     _custom_ops._supports_onednn = False  # noqa: SLF001  # packing unused weights delays the start
     counts = map_counts(counts_path)
@@ -144,19 +119,33 @@ def install(counts_path: Path, tokens_per_s: float, step_tokens: int) -> None:
     class PacedRunner(cpu_worker.CPUModelRunner):
         def initialize_kv_cache(self, *arguments: object, **options: object) -> None:
             super().initialize_kv_cache(*arguments, **options)
-            layers = [layer.view(len(layer), -1).view(torch.uint64) for layer in self.kv_caches]
-            self._marked = MarkedKv([layer.numpy() for layer in layers])
+            self._groups = [self._marked(group) for group in self.kv_cache_config.kv_cache_groups]
 
-        def _model_forward(self, positions: torch.Tensor, **_: object) -> torch.Tensor:
-            step_s = (step_tokens + len(positions)) / tokens_per_s + checks.take_s()
-            end_s = time.monotonic() + step_s
+        def _marked(self, group: KVCacheGroupSpec) -> MarkedKv:
+            modules = self.compilation_config.static_forward_context
+            caches = [modules[name].kv_cache for name in group.layer_names]
+            layers = [cache.view(len(cache), -1).view(torch.uint64).numpy() for cache in caches]
+            return MarkedKv(layers, group.kv_cache_spec.sliding_window or 0)
+
+        def _chunks(self, group: int) -> dict[str, Chunk]:
             batch, chunks = self.input_batch, {}
             lengths = np.diff(self.query_start_loc.np)
             for row, request in enumerate(batch.req_ids):
                 start = int(batch.num_computed_tokens_cpu[row])
                 tokens = batch.token_ids_cpu[row, : start + lengths[row]]
-                chunks[request] = Chunk(tokens, start, self.requests[request].block_ids[0])
-            counts[:] += self._marked.step(chunks)._replace(busy_us=round(1e6 * step_s))
+                chunks[request] = Chunk(tokens, start, self.requests[request].block_ids[group])
+            return chunks
+
+        def _model_forward(self, positions: torch.Tensor, **_: object) -> torch.Tensor:
+            step_s = (step_tokens + len(positions)) / tokens_per_s
+            end_s = time.monotonic() + step_s
+            steps = [kv.step(self._chunks(group)) for group, kv in enumerate(self._groups)]
+            counts[:] += Counts(
+                steps[0].computed_tokens,
+                sum(step.checked_pages for step in steps),
+                sum(step.wrong_pages for step in steps),
+                busy_us=round(1e6 * step_s),
+            )
             width = self.model_config.get_hidden_size()
             hidden = torch.zeros(len(positions), width, dtype=self.dtype)
             time.sleep(max(end_s - time.monotonic(), 0))

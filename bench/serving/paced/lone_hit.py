@@ -11,14 +11,13 @@ from typing import Final
 import numpy as np
 
 from bench.serving import models, report
-from bench.serving.forked import saved_model
 from bench.serving.paced import workloads
 from bench.serving.paced.fleets import FLEETS, KvorumHosts
 from bench.serving.report import Row
 from bench.serving.traffic import Turn
 from kvorum.core.status.supply import Source
 
-SYSTEMS: Final = ("kvorum_tier", "kvorum_hosts")
+SYSTEMS: Final = ("kvorum_hosts", "kvorum_windows")
 FIGURES: Final = ("ttft_s", "share_from_source", "wrong")
 _TOKENS: Final = 128_000
 _SCALE: Final = workloads.LONG._replace(
@@ -38,16 +37,15 @@ def rows(systems: Sequence[str]) -> Iterator[Row]:
 
     The source `gpu` is vLLM's own prefix cache, so it is the time of a request without a load.
     """
-    with saved_model(_SCALE.model) as model:
-        for system in systems:
-            report.progress(f"starting {system} on simulated GPUs")
-            fleet = FLEETS[system](model, _SCALE)
-            with fleet.running():
-                samples = _measure(fleet)
-                wrong = fleet.gpu_counts().wrong_pages
-            for source, measured in samples.items():
-                row: Row = {"system": system, "source": source}
-                yield row | report.summarize(measured, FIGURES[:2]) | {"wrong": wrong}
+    for system in systems:
+        report.progress(f"starting {system} on simulated GPUs")
+        fleet = FLEETS[system](_SCALE)
+        with fleet.running():
+            samples = _measure(fleet)
+            wrong = fleet.gpu_counts().wrong_pages
+        for source, measured in samples.items():
+            row: Row = {"system": system, "source": source}
+            yield row | report.summarize(measured, FIGURES[:2]) | {"wrong": wrong}
 
 
 def _measure(fleet: KvorumHosts) -> dict[str, list[Row]]:

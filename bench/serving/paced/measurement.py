@@ -13,7 +13,6 @@ from typing import Final
 import psutil
 
 from bench.serving import report, traffic
-from bench.serving.forked import saved_model
 from bench.serving.paced import planned, workloads
 from bench.serving.paced.fleets import FLEETS, Fleet
 from bench.serving.paced.network import NetworkMeter
@@ -43,14 +42,13 @@ _STALL_S: Final = 90.0
 
 def rows(systems: Sequence[str], names: Sequence[str], scale: Scale) -> Iterator[Row]:
     """Yield a row for each system and workload. One that could not be measured has no figures."""
-    with saved_model(scale.model) as model:
-        for system in systems:
-            report.progress(f"starting {system} on simulated GPUs")
-            fleet = FLEETS[system](model, scale)
-            for workload, figures, log in _measure_all(fleet, names, scale):
-                figures["plan_hit_ratio"] = planned.hit_ratio(system, workload, log, scale)
-                report.progress(f"{system}, {workload}: {figures}")
-                yield {"system": system, "workload": workload} | figures
+    for system in systems:
+        report.progress(f"starting {system} on simulated GPUs")
+        fleet = FLEETS[system](scale)
+        for workload, figures, log in _measure_all(fleet, names, scale):
+            figures["plan_hit_ratio"] = planned.hit_ratio(system, workload, log, scale)
+            report.progress(f"{system}, {workload}: {figures}")
+            yield {"system": system, "workload": workload} | figures
 
 
 def _measure_all(

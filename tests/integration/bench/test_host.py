@@ -54,14 +54,14 @@ def test_the_plans_table_has_the_worst_shape_of_each_route():
     assert (table["direct"]["store"], table["direct"]["flows"]) == (store, 50)
     assert table["direct"]["remote_load"]["loop_ms_per_gb"] == 20
     assert list(table) == list(rates.Route)
-    assert tuple(table["tier"]) == rates.RouteCosts._fields
-    assert tuple(table["tier"]["store"]) == rates.Cost._fields
+    assert tuple(table["direct_latent"]) == rates.RouteCosts._fields
+    assert tuple(table["direct_latent"]["store"]) == rates.Cost._fields
 
 
 def test_incomplete_and_invalid_rows_are_not_published():
     rows = [row for shape in SHAPES for row in rows_of(shape, 1)]
-    with pytest.raises(click.ClickException, match="lack rows: tier"):
-        publish.table_of([row for row in rows if row["shape"] != "gpt-oss-120b"])
+    with pytest.raises(click.ClickException, match="lack rows: direct_latent"):
+        publish.table_of([row for row in rows if row["shape"] != "deepseek-v3"])
     with pytest.raises(click.ClickException, match="have errors"):
         publish.table_of([*rows, rows[0] | {"errors": ["moved 0 of 128 tokens"]}])
 
@@ -70,13 +70,13 @@ def test_incomplete_and_invalid_rows_are_not_published():
 @pytest.mark.release
 @pytest.mark.alone
 @pytest.mark.timeout(900)
-def test_each_operation_takes_its_path_on_both_routes():
+def test_each_operation_takes_its_path_with_distinct_and_with_equal_kv():
     if not (ROOT / ".venv/engines/vllm/bin/python").exists():
         pytest.skip("needs vLLM's environment of `make test-engines`")
-    shapes = ["--shape=deepseek-v3", "--shape=gpt-oss-120b"]
+    shapes = ["--shape=deepseek-v3", "--shape=llama-3-70b"]
     command = ["-m", "bench.host", *shapes, "--tokens=16384", "--real-mib=256", "--json"]
     found = json.loads(subprocess.check_output([sys.executable, *command], cwd=ROOT))
     assert [row["errors"] for row in found["rows"]] == [[]] * 16
-    assert list(found["routes"]) == ["direct_latent", "tier"]
+    assert list(found["routes"]) == ["direct", "direct_latent"]
     assert all(entry["store"]["loop_ms_per_gb"] > 0 for entry in found["routes"].values())
-    assert report.describe(found["rows"]).count("gpt-oss-120b") == 8
+    assert report.describe(found["rows"]).count("llama-3-70b") == 8

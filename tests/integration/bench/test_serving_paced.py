@@ -15,7 +15,7 @@ import pytest
 from bench.serving import traffic
 from bench.serving.paced import measurement, workloads
 from bench.serving.paced.fleets import FLEETS
-from bench.serving.paced.gpu import PAGE_TOKENS, Chunk, Counts, MarkedKv, PacedChecks
+from bench.serving.paced.gpu import PAGE_TOKENS, Chunk, Counts, MarkedKv
 from bench.serving.paced.network import NetworkMeter
 from bench.serving.report import summarize
 from kvorum.tools.engine.process import EngineError
@@ -52,12 +52,13 @@ def test_pages_are_finite_and_independent_of_chunking():
     assert wrong_after_restoring(pages) == 0
 
 
-def test_the_check_for_non_finite_kv_lengthens_one_step():
-    checks = PacedChecks(tokens_per_s=1_280)
-    assert checks.launch(range(3)).first_non_finite() is None
-    checks.launch(range(7))
-    assert checks.take_s() == pytest.approx(0.001)  # a thousandth of 1,280 tokens' time
-    assert checks.take_s() == 0
+@pytest.mark.parametrize(("damaged_page", "wrong_pages"), [(0, 0), (1, 1), (2, 1)])
+def test_only_the_pages_of_a_window_are_checked(damaged_page, wrong_pages):
+    memory = np.zeros(CACHE_SHAPE, np.uint64)
+    kv = MarkedKv(memory, window=2 * PAGE_TOKENS)
+    kv.step({"a": Chunk(TOKENS, 0, range(4))})
+    memory[:, damaged_page] = compute()[:, damaged_page]  # the same tokens in another group
+    assert kv.step({"b": Chunk(TOKENS, 3 * PAGE_TOKENS, range(4))}) == Counts(5, 2, wrong_pages)
 
 
 def test_swapped_pages_and_layers_are_wrong():
