@@ -12,7 +12,7 @@ from vllm.v1.engine import core
 
 from kvorum.client.engines.vllm.planning import lookups, policies
 from kvorum.core import limits
-from tests.engines.vllm.server import kvorum_config
+from kvorum.tools.engine.server import kvorum_config
 
 HAS_MANAGER_CONFIGS = hasattr(specs, "ManagerConfig")
 

@@ -16,6 +16,7 @@ from tests.engines.vllm.parallel.deployments import Deployment
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
 
 SMOKE_CASES = ["dcp_latent", "stages_state_last"]
+UPGRADE_CASES = [name for name in CASES if name.startswith("upgrade")]
 
 
 def assert_cases_pass(names):
@@ -31,12 +32,16 @@ def assert_cases_pass(names):
 
 
 @pytest.mark.smoke
-def test_both_routes_restore_every_rank_across_hosts():
+def test_both_formats_restore_every_rank_across_hosts():
     assert_cases_pass(SMOKE_CASES)
 
 
+def test_whole_rows_of_an_earlier_release_restore_every_rank():
+    assert_cases_pass(UPGRADE_CASES)
+
+
 def test_every_rank_has_the_right_bytes_in_all_other_cases():
-    assert_cases_pass([name for name in CASES if name not in SMOKE_CASES])
+    assert_cases_pass([name for name in CASES if name not in SMOKE_CASES + UPGRADE_CASES])
 
 
 def plan(deployment, cluster, directory):

@@ -27,6 +27,7 @@ class Layer(NamedTuple):
         entry_tokens: the tokens that are compressed into one entry.
         is_draft: whether it belongs to multi-token prediction, and so depends on the next token.
         has_checkpoint: whether a step also writes the state at its last page boundary.
+        padding: for state, the elements per token by which its page is padded.
     """
 
     kind: str
@@ -36,31 +37,38 @@ class Layer(NamedTuple):
     entry_tokens: int = 1
     is_draft: bool = False
     has_checkpoint: bool = False
+    chunk: int = 0
+    padding: int = 0
 
     @property
     def is_latent(self):
         return self.kind in ("latent", "index")
 
-    def spec(self, cache_dtype, draft_tokens):
+    def spec(self, deployment):
+        cache_dtype, heads = deployment.cache_dtype, max(1, deployment.heads // deployment.tp)
         is_bytes = cache_dtype != "auto" or self.kind == "index"
         dtype = torch.uint8 if is_bytes else torch.bfloat16
         if self.kind == "state":
-            shape = (self.page_tokens * self.size,)
+            shape = (self.page_tokens * (self.size * heads - self.padding),)
+            page = {"block_size": self.page_tokens, "shapes": (shape,), "dtypes": (dtype,)}
+            if self.padding:
+                page["page_size_padded"] = self.page_tokens * self.size * heads * dtype.itemsize
             return engine_parts.state_layer(
-                {"block_size": self.page_tokens, "shapes": (shape,), "dtypes": (dtype,)},
-                num_speculative_blocks=draft_tokens,
+                page,
+                num_speculative_blocks=int(deployment.has_mtp),
                 num_prefill_checkpoint_blocks=int(self.has_checkpoint),
                 prefill_checkpoint_alignment=PAGE_TOKENS if self.has_checkpoint else None,
             )
         spec = engine_parts.attention_layer(
             is_latent=self.is_latent,
             window=self.window,
+            chunk=self.chunk,
             block_size=self.page_tokens,
-            num_kv_heads=1,
+            num_kv_heads=1 if self.is_latent else heads,
             head_size=self.size if self.is_latent else self.size // 2,
             dtype=dtype,
             tokens_per_state=self.entry_tokens,
-            max_tp_shards=1 if self.is_latent else None,
+            max_tp_shards=1 if self.is_latent else deployment.heads or None,
         )
         if hasattr(spec, "is_draft"):  # since 0.33
             return dataclasses.replace(spec, is_draft=self.is_draft)
@@ -90,6 +98,9 @@ MODELS = {
     "window": [_WINDOW, _FULL] * 2,  # gpt-oss
     "state": ([(Layer("state", has_checkpoint=True),)] * 3 + [_FULL]) * 2,  # Qwen3.5
     "latent_state": [_STATE, _LATENT] * 2,  # Kimi K3
+    "chunks": ([(Layer("heads", chunk=384),)] * 3 + [_FULL]) * 2,  # Llama 4
+    "padded_state": [(Layer("state", padding=5),), _FULL] * 2,
+    "uneven": [_WINDOW] * 5 + [_FULL] * 2,  # a group has fewer layers than the others
     # Of two pipeline stages, one has no layer of some group.
     "window_first": [_WINDOW, _WINDOW, _FULL, _FULL],
     "state_last": [_FULL, _FULL, _STATE, _FULL],
@@ -98,7 +109,7 @@ MODELS = {
 
 
 class Place(NamedTuple):
-    """A worker's rank in each of vLLM's groups, and which attention heads it has."""
+    """A worker's rank in each of vLLM's groups, and the first of its attention heads."""
 
     stage: int
     pcp: int
@@ -108,7 +119,14 @@ class Place(NamedTuple):
 
 
 class Deployment(NamedTuple):
-    """One of `MODELS`, with its engine's settings. `route` is the connector's option."""
+    """One of `MODELS`, with its engine's settings.
+
+    Attributes:
+        heads: the model's KV heads; 0 for one on each rank.
+        kernel_tokens: if attention kernels split a page, the size of their blocks.
+        retention: vLLM's `prefix_cache_retention_interval`.
+        format: the connector's option, as is `canonical_layout`.
+    """
 
     model: str
     tp: int = 1
@@ -120,7 +138,12 @@ class Deployment(NamedTuple):
     backend: str = "mp"
     cache_dtype: str = "auto"
     has_mtp: bool = False
-    route: str = "auto"
+    heads: int = 0
+    layer_layout: str = "LBNHC"
+    kernel_tokens: int = 0
+    retention: int | None = 0
+    format: str = "auto"
+    canonical_layout: bool = False
 
     @property
     def ranks(self):
@@ -132,7 +155,7 @@ class Deployment(NamedTuple):
 
     @property
     def layout(self):
-        return "BLHNC" if self.model == "compressed" else "LBNHC"
+        return "BLHNC" if self.model == "compressed" else self.layer_layout
 
     def small(self):
         """Return this with two ranks in place of each eight."""
@@ -143,6 +166,8 @@ class Deployment(NamedTuple):
     def place(self, rank):
         stage, in_stage = divmod(rank, self.pcp * self.tp)
         pcp, tp = divmod(in_stage, self.tp)
+        if self.heads:
+            return Place(stage, pcp, tp, dcp=0, heads=tp * self.heads // self.tp)
         if self.dcp == self.pcp:
             return Place(stage, pcp, tp, dcp=pcp, heads=tp)
         # The ranks that divide the tokens have the same heads.
@@ -184,8 +209,12 @@ class Deployment(NamedTuple):
         with mock.patch.object(current_platform, "check_and_update_config"):
             config = engine_parts.engine_config(
                 model,
-                configs.CacheConfig(block_size=PAGE_TOKENS, cache_dtype=self.cache_dtype),
-                {"route": self.route, **options},
+                configs.CacheConfig(
+                    block_size=PAGE_TOKENS,
+                    cache_dtype=self.cache_dtype,
+                    prefix_cache_retention_interval=self.retention,
+                ),
+                options,
                 has_state="state" in self.kinds,
                 speculative_config=draft,
             )
@@ -198,10 +227,7 @@ class Deployment(NamedTuple):
     def plan_caches(self, config):
         """Return the KV cache configurations of the scheduler and of each rank."""
         specs = [
-            {
-                name: layer.spec(self.cache_dtype, int(self.has_mtp))
-                for name, layer in layers.items()
-            }
+            {name: layer.spec(self) for name, layer in layers.items()}
             for layers in map(self.layers, range(self.ranks))
         ]
         return engine_parts.plan_caches(config, specs, _RANK_BYTES, self.layout)
@@ -213,6 +239,7 @@ class Deployment(NamedTuple):
                 architectures=["DeepseekV3ForCausalLM"], num_nextn_predict_layers=1, **sizes
             )
         else:
+            sizes["num_key_value_heads"] = self.heads or None
             config = transformers.LlamaConfig(architectures=["LlamaForCausalLM"], **sizes)
         config.save_pretrained(directory)
         return configs.ModelConfig(str(directory), skip_tokenizer_init=True, max_model_len=2048)

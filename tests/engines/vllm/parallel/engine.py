@@ -1,4 +1,7 @@
-"""An engine core with vLLM's real scheduler, two steps in flight, and a process for each rank."""
+"""An engine core with vLLM's real scheduler, two steps in flight, and a process for each rank.
+
+`release` runs this module on an earlier Kvorum, so it imports nothing that is newer.
+"""
 
 import collections
 import functools
@@ -18,13 +21,13 @@ from vllm.v1.request import Request
 from vllm.v1.structured_output import StructuredOutputManager
 
 from kvorum.client import KeyExtras
-from kvorum.client.engines.vllm.tier.connector import TierConnector
-from kvorum.client.engines.vllm.tier.mover import Mover
+from kvorum.client.lowlevel.chains import ChainOps
 from kvorum.client.ops.calls import LookupCall
 from kvorum.core.keys import KnownKeys
 from tests.engines.vllm.parallel import processes
 from tests.engines.vllm.parallel.marks import Chunk
 from tests.engines.vllm.parallel.worker import Worker
+from tests.integration.support.settling import eventually
 
 _SAMPLED = 9
 """Every generated token, so every draft is accepted."""
@@ -70,10 +73,9 @@ class Engine:
         self._in_flight = collections.deque()
         self._starts = {}
         """The cached tokens, by request and number of preemptions."""
-        self._has_late_workers = False
 
     def start(self):
-        """Start in the order of vLLM's engine core, and return the connector's route."""
+        """Start in the order of vLLM's engine core."""
         config, deployment = self._config, self._deployment
         caches, by_rank = deployment.plan_caches(config)
         self.on_all_ranks(Worker.start, config, by_rank)
@@ -90,7 +92,12 @@ class Engine:
         connector.set_xfer_handshake_metadata_pp_aware(dict(self.on_all_ranks(Worker.handshake)))
         self._side = connector._scheduler
         self._side.auditor.policy.admit = lambda *_, **__: False  # an audit shortens a hit
-        return "tier" if isinstance(connector, TierConnector) else "direct"
+
+    def format(self):
+        return "rows" if self._scheduler.connector._has_rows else "blocks"
+
+    def namespace(self):
+        return self._side.client.namespace
 
     def close(self):
         self.on_all_ranks(Worker.close)
@@ -133,16 +140,40 @@ class Engine:
 
     def serve_around_reset(self, first, steps, second):
         """Reset the connector some steps into the first request, just as the second may load."""
-        assert self._scheduler.reset_prefix_cache(reset_connector=True)  # both get the same slots
+        assert self._scheduler.reset_prefix_cache(reset_connector=True)
         requests = [self._add(first)]
         for _ in range(steps):
             self._step()
         requests.append(self._add(second))
         assert self._scheduler.reset_connector_cache()
-        self._has_late_workers = True
-        served = self._finish(requests)
-        self._has_late_workers = False
-        return served
+        return self._finish(requests)
+
+    def serve_during_load(self, first, siblings):
+        """Add requests while the last rank has not loaded the first one's window or state.
+
+        Return the cached tokens of those that have started by then, and the result of all.
+        """
+        last = self._deployment.ranks - 1
+        self.serve([9, 9])  # the workers connect
+        self.on_rank(last, Worker.hold_last_group)
+        requests = [self._add(first)]
+        self._step_until(lambda: self.on_rank(last, Worker.holds_last_group))
+        requests += map(self._add, siblings)
+        for _ in range(20):
+            self._step()
+        early = [self._starts.get((request.request_id, 0)) for request in requests]
+        self.on_rank(last, Worker.release_last_group)
+        return early, self._finish(requests)
+
+    def pin(self, prompt, count):
+        """Serve a request that pins its first tokens, and return the keys of their blocks."""
+        served = self._finish([self._add(prompt, params={"pin_tokens": count})])
+        keys = self._side.finder.block_keys().restored(prompt[:count], KeyExtras())
+        eventually(lambda: self.are_pinned(keys), "the pin", deadline_s=_RUN_S_MAX)
+        return served, keys
+
+    def are_pinned(self, keys):
+        return bool(keys) and all(block.pinned for block in ChainOps(self._side.client).stat(keys))
 
     def audit(self, prompt):
         """Serve a request with an audit, and return for each result whether the KV differed."""
@@ -165,8 +196,9 @@ class Engine:
             nodes.append(list(block.nodes))
         return nodes
 
-    def _add(self, prompt, max_tokens=3):
-        sampling = SamplingParams(max_tokens=max_tokens)
+    def _add(self, prompt, max_tokens=3, params=None):
+        extra = params and {"kv_transfer_params": {"kvorum": params}}
+        sampling = SamplingParams(max_tokens=max_tokens, extra_args=extra)
         request = Request(
             next(self._request_ids), prompt, sampling, None, block_hasher=self._hasher
         )
@@ -212,10 +244,6 @@ class Engine:
             sampled[name] = [] if request.is_prefill_chunk else [_SAMPLED] * (1 + drafts)
         if not chunks:
             time.sleep(_IDLE_S)  # leaves the CPU to the transfers
-        if self._has_late_workers and isinstance(
-            mover := getattr(self._side, "_movers", None), Mover
-        ):
-            mover.drain()  # the scheduler's own loads end before the workers get this step
         outputs = self.on_all_ranks(Worker.execute, step, chunks, sampled)
         return self._aggregator.aggregate(outputs, output_rank=len(outputs) - 1)
 

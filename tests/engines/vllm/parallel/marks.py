@@ -1,6 +1,6 @@
 """A model that writes marks in place of KV, and checks those that attention would read.
 
-Each byte of a mark depends on the tokens so far, the layer, the rank's heads and its weights.
+Each byte of a mark depends on the tokens so far, the layer, the head and the rank's weights.
 """
 
 import zlib
@@ -53,7 +53,7 @@ class MarkingModel(torch.nn.Module):
         wrong_layers: those in which it has read a wrong byte.
     """
 
-    def __init__(self, layers, place, parallel, groups, tensors):
+    def __init__(self, layers, place, parallel, caches, tensors):
         super().__init__()
         self.weight = torch.nn.Parameter(torch.ones(1))
         self.place = place
@@ -62,9 +62,12 @@ class MarkingModel(torch.nn.Module):
         self.wrong_layers = set()
         self._layers = layers
         self._parallel = parallel
-        self._groups = groups
-        # [page, entry, byte] of the only head.
-        self._pages = {name: kv.view(torch.uint8).numpy()[:, 0] for name, kv in tensors.items()}
+        self._groups = caches.kv_cache_groups
+        # [page, kernel block, head, entry, byte]
+        self._pages = {
+            name: kv.view(torch.uint8).unflatten(0, (caches.num_blocks, -1)).numpy()
+            for name, kv in tensors.items()
+        }
 
     def forward(self, chunk):
         positions = np.arange(len(chunk.tokens), dtype=np.uint64)
@@ -89,16 +92,19 @@ class MarkingModel(torch.nn.Module):
         layer, pages = self._layers[name], self._pages[name]
         slots = map_slots(chunk.end, chunk.tables[group], spec, self._parallel, self.place.dcp)
         first = max(0, chunk.begin - layer.window + 1) if layer.window else 0
+        if layer.chunk:
+            first = chunk.begin - chunk.begin % layer.chunk
         positions = np.arange(first, chunk.end)
         ends_an_entry = (positions + 1) % layer.entry_tokens == 0
         positions = positions[ends_an_entry & (slots[positions] != ELSEWHERE)]
         page_ids, offsets = np.divmod(slots[positions], spec.block_size)
-        entries = offsets // layer.entry_tokens
+        blocks, entries = np.divmod(offsets // layer.entry_tokens, pages.shape[3])
         inputs = prefixes[positions + 1] if layer.is_draft else prefixes[positions]
-        marks = self._marks(name, 0 if layer.is_latent else self.place.heads, inputs)
+        heads = np.arange(pages.shape[2]) + (0 if layer.is_latent else self.place.heads)
+        marks = np.stack([self._marks(name, head, inputs) for head in heads.tolist()], axis=1)
         is_new = positions >= chunk.begin
-        pages[page_ids[is_new], entries[is_new]] = marks[is_new]
-        if _NULL_PAGE in page_ids or not np.array_equal(pages[page_ids, entries], marks):
+        pages[page_ids[is_new], blocks[is_new], :, entries[is_new]] = marks[is_new]
+        if _NULL_PAGE in page_ids or not np.array_equal(pages[page_ids, blocks, :, entries], marks):
             self.wrong_layers.add(name)
 
     def _recur(self, name, spec, group, chunk, prefixes):

@@ -1,11 +1,16 @@
-"""One rank, which calls the real connector in the order of vLLM's model runner."""
+"""One rank, which calls the real connector in the order of vLLM's model runner.
+
+`release` runs this module on an earlier Kvorum, so it imports nothing that is newer.
+"""
+
+import threading
+from unittest import mock
 
 import torch
 from vllm.distributed import kv_transfer, parallel_state
 from vllm.v1.worker.utils import allocate_kv_cache
 
 from kvorum.client.engines.shared.keyed import KeyedStore
-from kvorum.client.lowlevel.in_place import InPlaceReads
 from tests.engines.vllm import engine_parts
 from tests.engines.vllm.parallel import processes
 from tests.engines.vllm.parallel.marks import MarkingModel
@@ -37,12 +42,15 @@ class Worker:
         )
         kv_transfer.ensure_kv_transfer_initialized(config, caches)
         layout = config.cache_config.get_resolved_kv_cache_layout()
-        tensors = allocate_kv_cache(caches, torch.device("cpu"), layout)
+        kernel_tokens = [
+            None if layers[group.layer_names[0]].kind == "state" else self._deployment.kernel_tokens
+            for group in caches.kv_cache_groups
+            if self._deployment.kernel_tokens
+        ]
+        tensors = allocate_kv_cache(caches, torch.device("cpu"), layout, kernel_tokens or None)
         self._connector = kv_transfer.get_kv_transfer_group()
         self._connector.register_kv_caches(tensors)
-        self._model = MarkingModel(
-            layers, self._place, config.parallel_config, caches.kv_cache_groups, tensors
-        )
+        self._model = MarkingModel(layers, self._place, config.parallel_config, caches, tensors)
 
     def get_model(self):
         return self._model
@@ -99,4 +107,31 @@ class Worker:
             self._model.weight.data.neg_()
 
     def fail_loads(self):
-        InPlaceReads.read = KeyedStore.get = engine_parts.fail_load
+        read = "kvorum.client.lowlevel.in_place.InPlaceReads.read"
+        mock.patch(read, engine_parts.fail_load).start()
+
+    def fail_whole_rows(self):
+        KeyedStore.get = engine_parts.fail_load
+
+    def hold_last_group(self):
+        """Until `release_last_group`, a load gets all pages but those of a window or state."""
+        loader, self._is_held, self._gate = (
+            self._connector._worker._loader,
+            False,
+            threading.Event(),
+        )
+        load_span = loader._load_span
+
+        def hold(running, target, span):
+            if target.blocks.segment is running.load.segments[-1]:
+                self._is_held = True
+                self._gate.wait()
+            return load_span(running, target, span)
+
+        loader._load_span = hold
+
+    def holds_last_group(self):
+        return self._is_held
+
+    def release_last_group(self):
+        self._gate.set()

@@ -70,7 +70,8 @@ def describe(vllm_config: Any, layout: Any, formats: Formats) -> WholeRows:
         size = _aligned(area_bytes * releases.offload_copies(layout))
         stride = 0 if layout.replicated_layout or layout.canonical_layout else area_bytes
         places = [WholeRowPlace(0, size, rank * stride) for rank in range(world_size)]
-        return WholeRows([size], places, [size, layout.canonical_layout, layout.replicated_layout])
+        is_replicated = layout.replicated_layout and not is_divided(vllm_config)
+        return WholeRows([size], places, [size, layout.canonical_layout, is_replicated])
     shares, part_bytes, places = [], [], []
     stage_size = ranks.stage_size(vllm_config.parallel_config)
     size = ranks.colocated(vllm_config.parallel_config)
@@ -108,19 +109,23 @@ def layer_cuts(
         row_pages: how many of them a row has.
         shard: with `canonical_layout`, which share of the heads the rank has, and of how many.
     """
-    views = {name: tensor.unflatten(0, (pages, -1)) for name, tensor in tensors.items()}
-    addresses = sorted({view.data_ptr() for view in views.values()})
-    first = next(iter(views.values()))
-    block_bytes = first.stride(0) * first.itemsize
+    page_bytes: dict[int, int] = {}  # the groups use the same tensors, perhaps with padding
+    for tensor in tensors.values():
+        address = tensor.data_ptr()
+        page_bytes[address] = max(page_bytes.get(address, 0), tensor.nbytes // pages)
+    addresses, first = sorted(page_bytes), next(iter(tensors.values()))
+    block_bytes = first.shape[0] // pages * first.stride(0) * first.itemsize
     # In a packed layout, the pages of all layers alternate. An area then has them as they are.
     is_packed = len(addresses) > 1 and addresses[1] - addresses[0] < block_bytes
     cuts, offsets, end = {}, {}, 0
-    for name, view in views.items():
-        page_stride, *strides = (stride * view.itemsize for stride in view.stride())
-        _, kernel_blocks, heads, tokens, elements = view.shape
+    for name, tensor in tensors.items():
+        # Not those of a reshaped view, in which a single head would lose its place among the axes.
+        strides = [stride * tensor.itemsize for stride in tensor.stride()]
+        address, kernel_blocks = tensor.data_ptr(), tensor.shape[0] // pages
+        page_stride, heads = kernel_blocks * strides[0], tensor.shape[1]
         size_bytes, start = page_stride * row_pages, 0
         if is_packed:
-            offsets[view.data_ptr()] = view.storage_offset() * view.itemsize
+            offsets[address] = tensor.storage_offset() * tensor.itemsize
         elif heads > 1 and strides[1] > page_stride:  # each head was a tensor of its own
             strides[1] = size_bytes
             size_bytes *= heads
@@ -129,14 +134,14 @@ def layer_cuts(
             start = index * heads * strides[1]
             if strides[2] >= heads * strides[1]:  # the heads of a token are adjacent
                 strides[2] *= count
-            page_stride = count * view[0].nbytes
+            page_stride = count * page_bytes[address]
             size_bytes = page_stride * row_pages
-        if view.data_ptr() not in offsets:  # the groups use the same tensors
-            offsets[view.data_ptr()] = end
+        if address not in offsets:
+            offsets[address] = end
             end += size_bytes
         cuts[name] = LayerCut(
-            offsets[view.data_ptr()] + start,
-            (row_pages, kernel_blocks, heads, tokens, elements, view.itemsize),
+            offsets[address] + start,
+            (row_pages, kernel_blocks, *tensor.shape[1:], tensor.itemsize),
             (page_stride, *strides, 1),
         )
     return cuts

@@ -67,8 +67,9 @@ def open_parts(
     if has_rows:
         offload = row_setup.offload_layout(vllm_config, kv_cache_config)
         page = replace(page, area_bytes=offload.worker_kv_bytes_per_block)
-        shard = _head_shard(vllm_config, tensors.values()) if offload.canonical_layout else None
-        if shard:
+        shard = None
+        if offload.canonical_layout:
+            shard = _head_shard(vllm_config, page.replicas, tensors.values())
             page = replace(page, replicas=offload.parallel.tp_size // shard[1])
         divided = list(_row_parts(vllm_config, kv_cache_config, offload, layers, shard))
     layouts = [_layout(part.layers, kv_cache_config.num_blocks) for part in divided]
@@ -87,18 +88,20 @@ def open_parts(
     )
 
 
-def _head_shard(vllm_config: Any, tensors: Iterable[Any]) -> tuple[int, int] | None:
-    """Return which share of the heads this rank has, and of how many; None for latent attention."""
-    model, parallel = vllm_config.model_config, vllm_config.parallel_config
-    if not model.use_mla:
-        count = min(parallel.tensor_parallel_size, model.get_total_num_kv_heads())
-        return ranks.position(parallel).shard * count // parallel.tensor_parallel_size, count
-    if any(tensor.shape[1] > 1 for tensor in tensors):
+def _head_shard(vllm_config: Any, replicas: int, tensors: Iterable[Any]) -> tuple[int, int]:
+    """Return which share of the heads this rank has, and of how many. Latent attention has one."""
+    model, size = vllm_config.model_config, vllm_config.parallel_config.tensor_parallel_size
+    heads = 1 if model.use_mla else model.get_total_num_kv_heads()
+    count = min(size, heads)
+    # Some backends have keys and values on the axis of the heads.
+    has_other_heads = any(tensor.shape[1] != heads // count for tensor in tensors)
+    if has_other_heads or (model.use_mla and replicas != size):
         raise InvalidArgumentError(
-            "Kvorum cannot share latent and other attention across tensor-parallel sizes",
+            "Kvorum cannot share this model's KV across tensor-parallel sizes",
             field="canonical_layout",
+            limit=f"pages of {heads // count} KV heads in every layer, all latent or none",
         )
-    return None
+    return ranks.position(vllm_config.parallel_config).shard * count // size, count
 
 
 def _row_parts(
