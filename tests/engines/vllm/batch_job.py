@@ -11,7 +11,6 @@ from vllm import LLM, SamplingParams
 from vllm.config import KVTransferConfig
 
 from kvorum.client.engines.vllm import scheduler
-from kvorum.client.engines.vllm.formats.row_store import RowStore
 from kvorum.client.engines.vllm.worker.saves import Saver
 from tests.engines.vllm.models import tokens
 from tests.engines.vllm.server import kvorum_config
@@ -49,7 +48,7 @@ def main():
 
 
 if __name__ in ("__main__", "__mp_main__"):  # also in the engine's spawned processes
-    Saver._store, RowStore.put = delayed(Saver._store), delayed(RowStore.put)
+    Saver._store = delayed(Saver._store)
     scheduler._SAVE_BASE_S = 600
 if __name__ == "__main__":
     main()

@@ -3,12 +3,10 @@
 After them come the model families, the releases, and the tests of this directory.
 """
 
-import collections
 import contextlib
 import itertools
 import re
 import sys
-import tempfile
 import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -29,9 +27,6 @@ SHORT, LONG = 1_024 + 16, 6_144 + 16
 LENGTHS = [SHORT] * 6 + [LONG] * 3 + [130, 200, 256, 300, 385, 400, 512, 555, 640, 777, 2_100]
 NEW_TOKENS = 12
 PEER_ROUNDS = 9
-TIER_ROUNDS = 5
-HOST_CACHE_BYTES = 400 << 20
-"""Holds a long prompt, but not until the four other prompts have been loaded."""
 
 
 class Case(NamedTuple):
@@ -105,52 +100,6 @@ def compare_with_lmcache(cases, reader):
     return ratios
 
 
-def fs_tier_config(directory):
-    """Return the configuration of vLLM's own file tier, with Kvorum's copy worker for a CPU."""
-    options = {
-        "spec_name": "CpuTieringSpec",
-        "spec_module_path": "kvorum.client.engines.vllm.tier.cpu",
-        "cpu_bytes_to_use": HOST_CACHE_BYTES,
-        "secondary_tiers": [{"type": "fs", "root_dir": directory}],
-    }
-    return kvorum_config(**options) | {
-        "kv_connector": "OffloadingConnector",
-        "kv_connector_module_path": None,
-        "engine_id": Path(directory).name,
-    }
-
-
-def compare_with_fs_tier(cases):
-    """Return the median TTFT of the tier route over that of vLLM's `fs` tier on a RAM disk."""
-    cases = [*cases[:3], *cases[6:8]]
-    times = collections.defaultdict(list)
-    with contextlib.ExitStack() as stack:
-        cluster = stack.enter_context(LocalCluster(LocalSettings(memory_bytes=1 << 30)))
-        directory = stack.enter_context(tempfile.TemporaryDirectory(dir="/dev/shm"))
-        host_cache = Path(directory).with_name(f"vllm_offload_{Path(directory).name}.mmap")
-        stack.callback(host_cache.unlink, missing_ok=True)  # vLLM leaves it when it is terminated
-        options = {"route": "tier", "cpu_bytes_to_use": HOST_CACHE_BYTES, "zone": "a"}
-        servers = ours, peer = (
-            VllmServer(kvorum_config(endpoints=cluster.endpoints[0], **options)),
-            VllmServer(fs_tier_config(directory)),
-        )
-        for server in servers:
-            stack.callback(server.launch().close)
-        for server in servers:
-            stack.enter_context(server)
-        for turn, case, server in itertools.product(range(2 + TIER_ROUNDS), cases, servers):
-            hit = server.complete(case.prompt, 1)
-            reset(server)
-            if turn >= 2:  # the first turn stores, and the second opens connections
-                assert case.is_restored(hit), (server is peer, hit)
-                times[server, len(case.prompt)].append(hit.ttft_s)
-    progress(f"TTFT of Kvorum's and vLLM's tier, short and long: {[*map(median, times.values())]}")
-    return {
-        f"tier_ttft_vs_fs_{name}": round(median(times[ours, size]) / median(times[peer, size]), 2)
-        for name, size in (("1k", SHORT), ("6k", LONG))
-    }
-
-
 def run_under_fault(server, cases, fault):
     """Start `fault` while requests run, then repeat them; return whether all outputs are right."""
     with ThreadPoolExecutor(len(cases)) as pool:
@@ -186,7 +135,7 @@ def ttft_ratio(cases, length):
 
 
 def compare_servers():
-    """Return the report of the three servers and of the comparisons with other caches."""
+    """Return the report of the three servers and of the comparison with LMCache."""
     skipped = ["CUDA streams and pinned buffers: no GPU", "image inputs: tested with audio instead"]
     (metrics_port,) = free_ports(1)
     details = {}
@@ -226,7 +175,6 @@ def compare_servers():
         not case.miss.cached_tokens and case.is_restored(case.hit) for case in cases
     )
     checks["metrics_exported"] = cached == sum(case.hit.cached_tokens for case in cases)
-    details |= compare_with_fs_tier(cases)
     return Report(
         engine="vllm",
         version=version,

@@ -10,16 +10,19 @@ from unittest import mock
 import numpy as np
 import pytest
 import torch
+from torch.utils._pytree import tree_leaves
 from vllm import LLM, SamplingParams
 from vllm.config import KVTransferConfig
 from vllm.distributed import cleanup_dist_env_and_memory
-from vllm.distributed.kv_transfer import ensure_kv_transfer_shutdown, get_kv_transfer_group
+from vllm.distributed.kv_transfer import ensure_kv_transfer_shutdown
 from vllm.platforms.cpu import CpuPlatform
 
 from kvorum.client import Client
 from kvorum.client.engines.shared.break_even import BreakEven
 from kvorum.client.engines.shared.settings import process_metrics
+from kvorum.client.engines.vllm.worker import stored
 from kvorum.client.lowlevel.in_place import InPlaceReads
+from kvorum.core.checksum import crc32c
 from tests.engines.vllm.models import save_model, tokens
 from tests.engines.vllm.server import plugin_config
 from tests.integration.support.usage import billed, flush
@@ -67,7 +70,7 @@ class Engine:
         self.scheduler = self.connector._scheduler
         self.scheduler.load_policy.break_even = FixedFetchTime()
         self.client = self.scheduler.client
-        self.route = "tier" if hasattr(self.connector, "connector_scheduler") else "direct"
+        self.format = "rows" if self.connector._has_rows else "blocks"
 
     def submit(self, prompt, **options):
         request = {"prompt_token_ids": prompt}
@@ -78,11 +81,8 @@ class Engine:
             self.llm.llm_engine.step()
 
     def forget(self):
-        """Empty vLLM's prefix cache and its host cache."""
+        """Empty vLLM's prefix cache."""
         assert self.llm.reset_prefix_cache()
-        if self.route == "tier":
-            self.connector.connector_scheduler.reset_cache()
-            self.llm.llm_engine.step()
 
     def generate_all(self, prompts, max_tokens=6, lora=None, **fields):
         requests = [{"prompt_token_ids": prompt, **fields} for prompt in prompts]
@@ -100,7 +100,7 @@ class Engine:
         ]
 
     def generate(self, prompt, **options):
-        """Generate with empty local caches, so that any cached token comes from Kvorum."""
+        """Generate with an empty prefix cache, so that any cached token comes from Kvorum."""
         self.forget()
         return self.generate_all([prompt], **options)[0]
 
@@ -126,17 +126,16 @@ class Engine:
     def overwrite_pages(self):
         """Destroy vLLM's KV, so that a load which writes nothing gives another answer."""
 
-        def overwrite(_worker):  # each rank may have its own process
-            outermost = get_kv_transfer_group()
-            for connector in getattr(outermost, "sub_connectors", [outermost]):
-                if pages := getattr(connector, "_pages", None):
-                    with torch.inference_mode():
-                        for tensor in pages.layout.tensors:
-                            tensor.zero_()
+        def overwrite(worker):  # each rank may have its own process
+            layers = worker.vllm_config.compilation_config.static_forward_context.values()
+            tensors = [layer.kv_cache for layer in layers if hasattr(layer, "kv_cache")]
+            with torch.inference_mode():
+                for tensor in tree_leaves(tensors):  # a recurrent layer has several
+                    tensor.zero_()
+            return len(tensors)
 
-        if self.route == "direct":
-            self.forget()
-            self.llm.collective_rpc(overwrite)
+        self.forget()
+        assert all(self.llm.collective_rpc(overwrite))
 
     def assert_restores(self, prompt, cached_tokens, tolerance=2e-3, **options):
         before = self.billed()
@@ -168,7 +167,7 @@ def unloaded():
 
 def intercept(monkeypatch, method, before, cls=Client):
     """Call `before` with the arguments of each call of a method, or of each read for "load"."""
-    if method == "load":  # every load of the direct route starts there
+    if method == "load":  # every load starts there, unless it is of whole rows
         cls, method = InPlaceReads, "read"
     original = getattr(cls, method)
 
@@ -177,6 +176,17 @@ def intercept(monkeypatch, method, before, cls=Client):
         return original(instance, *args, **kwargs)
 
     monkeypatch.setattr(cls, method, call)
+
+
+def intercept_stores(monkeypatch, before):
+    """Call `before` with the `Segment` and the blocks of each store, in either format."""
+    intercept(monkeypatch, "store", lambda own, _, blocks, __: before(own.segment, blocks), stored)
+
+
+def change_block(blocks, position, change):
+    """Change a block's values as if the device had computed them, so that its checksum matches."""
+    change(np.frombuffer(blocks[position], np.float32))
+    blocks._checksums[position] = crc32c(blocks[position])
 
 
 def _scheduling(is_asynchronous):

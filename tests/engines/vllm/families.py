@@ -16,9 +16,9 @@ from pathlib import Path
 from typing import NamedTuple
 
 from kvorum.client import KeyExtras
-from kvorum.client.engines.shared.keyed import KeyedStore, Value
 from kvorum.client.engines.shared.settings import ConnectorSettings
-from kvorum.client.engines.vllm.formats.row_store import RowGroup, RowStore
+from kvorum.client.engines.vllm.formats.row_names import RowGrid, RowGroup, part_names
+from kvorum.client.lowlevel.opaque import OpaqueBlock, OpaqueOps
 from kvorum.tools.bench.certificates import Certificates
 from kvorum.tools.local.cluster import LocalCluster, LocalSettings
 from tests import failure_report, machine_lock
@@ -74,12 +74,22 @@ class TinyServer(VllmServer):
         return Output(choice["token_ids"], logprobs, cached, reply.get("kv_transfer_params"))
 
 
+def row_parts(prompt, block_tokens, number, part=0):
+    """Return the name of one part of a row, in each of the two groups of a small model."""
+    groups = dict.fromkeys((0, 1), RowGroup(block_tokens, is_sparse=True, extra_rows=0))
+    names = RowGrid(groups).names(prompt, KeyExtras()).values()
+    return part_names([group[number] for group in names], part)
+
+
 class Stored:
     """A client of the namespace that a server uses."""
 
     def __init__(self, server, options):
-        started = re.search(r"namespace=(\S+) route=(\w+) block_tokens=(\d+)", server.log)
-        name, self.route, self._block_tokens = started[1], started[2], int(started[3])
+        started = re.search(
+            r"namespace=(\S+) format=(\w+) block_tokens=(\d+)(?: parts=(\d+))?", server.log
+        )
+        name, self.format, self._block_tokens = started[1], started[2], int(started[3])
+        self._parts = int(started[4] or 0)
         self.cacheable = LENGTH - LENGTH % self._block_tokens
         settings = ConnectorSettings.parse(options | {"namespace": name})
 
@@ -87,39 +97,34 @@ class Stored:
             async with settings.open_admin() as admin:
                 return (await admin.namespace(name)).fingerprint
 
-        fingerprint = asyncio.run(describe())
-        if self.route == "tier":
-            self._store = KeyedStore(settings, fingerprint, self._block_tokens)
-        self.client = (
-            self._store.client if self.route == "tier" else settings.open_client(fingerprint)
-        )
+        self.client = settings.open_client(asyncio.run(describe()))
 
-    def _row_names(self, prompt, number):
-        """Return the name of one row in each of the two groups."""
-        groups = dict.fromkeys((0, 1), RowGroup(self._block_tokens, is_sparse=True, extra_rows=0))
-        names = RowStore(self._store, groups, 0, 0).names(prompt, KeyExtras()).values()
-        return [group[number] for group in names]
+    def _locate(self, prompt, number, part=0):
+        names = row_parts(prompt, self._block_tokens, number, part)
+        return OpaqueOps(self.client).lookup(names, 0, 0.0)
 
     def _state_group(self, prompts):
         """Return the group that lacks first rows. A single prompt may keep its own for audits."""
-        sizes = [self._store.sizes(self._row_names(prompt, 0)) for prompt in prompts]
-        (group,) = (group for group in (0, 1) if not all(size[group] for size in sizes))
+        firsts = [self._locate(prompt, 0) for prompt in prompts]
+        (group,) = (group for group in (0, 1) if not all(rows[group] for rows in firsts))
         return group
 
     def has(self, prompt):
-        if self.route == "direct":
+        if self.format == "blocks":
             return self.client.lookup(prompt).tokens == self.cacheable
-        return all(self._store.sizes(self._row_names(prompt, -1)))
+        return all(all(self._locate(prompt, -1, part)) for part in range(self._parts))
 
     def zero_state(self, prompt, all_prompts):
-        """Overwrite the window or recurrent state with zeros; on the direct route, all blocks."""
-        if self.route == "direct":
+        """Overwrite the window or recurrent state with zeros; without rows, all blocks."""
+        if self.format == "blocks":
             blocks = [bytes(block.size_bytes) for block in self.client.lookup(prompt).blocks]
             assert self.client.store(prompt, blocks, overwrite=True)
         else:
-            name = self._row_names(prompt, -1)[self._state_group(all_prompts)]
-            (size,) = self._store.sizes([name])
-            assert all(self._store.put([Value(name, [memoryview(bytes(size))])]))
+            group = self._state_group(all_prompts)
+            name = row_parts(prompt, self._block_tokens, -1)[group]
+            size = self._locate(prompt, -1)[group].size_bytes
+            zeros = OpaqueBlock(name, [memoryview(bytes(size))], size)
+            assert OpaqueOps(self.client).store([zeros], self._block_tokens)
 
 
 @contextlib.contextmanager
@@ -164,7 +169,7 @@ def check_family(directory, kind):
             after = [request.result() for request in running] + [*map(reader.generate, others[3:])]
     result = {
         "name": kind,
-        "route": stored.route,
+        "format": stored.format,
         "cached_tokens": warm.cached_tokens,
         "logprobs_equal": warm.equals(cold[0]),
         "zeroed_state_detected": wrong.cached_tokens == stored.cacheable
@@ -173,7 +178,7 @@ def check_family(directory, kind):
         "correct_without_a_zone": all(len(output.token_ids) == 8 for output in after)
         and all(map(Output.equals, after[3:], cold[5:])),
     }
-    is_expected = (stored.route, warm.cached_tokens) == (FAMILIES[kind].route, stored.cacheable)
+    is_expected = (stored.format, warm.cached_tokens) == (FAMILIES[kind].format, stored.cacheable)
     return result | {"passed": is_expected and all(result.values())}
 
 
@@ -188,7 +193,7 @@ def check_tensor_parallel_sizes(directory):
         (cold,), warm = compute(writer, stored, [prompt]), reader.generate(prompt)
     return {
         "name": "gemma3_text, stored at TP 2 and loaded at TP 1 with canonical_layout",
-        "route": stored.route,
+        "format": stored.format,
         "cached_tokens": warm.cached_tokens,
         "logprobs_equal": warm.equals(cold),
         "passed": warm.equals(cold) and warm.cached_tokens == stored.cacheable,

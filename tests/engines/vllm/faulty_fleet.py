@@ -12,9 +12,8 @@ from types import SimpleNamespace
 
 import numpy as np
 
-from kvorum.client import Client
-from kvorum.client.engines.shared.keyed import KeyedStore
 from kvorum.client.engines.vllm.transfer.cpu import CpuPages
+from kvorum.client.engines.vllm.worker import saves, stored
 from tests.engines.vllm.engine import start
 from tests.engines.vllm.faults import wrong_layers
 from tests.engines.vllm.models import tokens
@@ -56,7 +55,7 @@ class Member:
             "id": f"{auditor.engine:06x}",
             "state": auditor.state,
             "epoch": auditor.link.ledger.epoch,
-            "route": self._engine.route,
+            "format": self._engine.format,
         }
 
     def compute_wrongly(self):
@@ -64,16 +63,16 @@ class Member:
 
     def read_wrongly(self):
         """Change the sign of all KV after its checksums have been verified."""
-        fetch, get, load = Client.fetch, KeyedStore.get, CpuPages.load
+        load = CpuPages.load
 
         def negate(result, buffers):
             for buffer in buffers:
                 np.frombuffer(buffer, np.uint32)[:] ^= 1 << 31
             return result
 
-        Client.fetch = lambda *x, **named: negate(fetch(*x, **named), named["into"])
+        for_audits = {"fetch": lambda *x: negate(stored.fetch(*x), x[4])}
+        saves.stored = SimpleNamespace(**vars(stored) | for_audits)
         CpuPages.load = lambda *x: negate(load(*x), x[0]._runs(x[3]))
-        KeyedStore.get = lambda *x: negate(get(*x), [run for one in x[1] for run in one.runs])
 
 
 class Traffic:

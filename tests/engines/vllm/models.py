@@ -44,11 +44,11 @@ def tokens(count, seed):
 
 
 class Family(NamedTuple):
-    """A model's configuration, the engine arguments that it needs on a CPU, and its route."""
+    """A model's configuration, the engine arguments that it needs on a CPU, and its format."""
 
     config: dict
     arguments: dict
-    route: str = "tier"
+    format: str = "rows"
 
     @property
     def block_tokens(self):
@@ -59,7 +59,7 @@ class Family(NamedTuple):
 _MAMBA2 = {"max_num_batched_tokens": 128, "max_num_seqs": 16}
 _FOUR_LAYERS = {"num_hidden_layers": 4, "tie_word_embeddings": False}
 FAMILIES = {
-    "llama": Family({}, {}, "direct"),
+    "llama": Family({}, {}, "blocks"),
     "gemma3_text": Family(
         _FOUR_LAYERS
         | {

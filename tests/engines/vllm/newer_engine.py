@@ -46,9 +46,7 @@ def run(vllm, role, endpoint, model):
     try:
         return {
             "version": vllm.__version__,
-            "route": "tier"
-            if hasattr(core.scheduler.connector, "connector_scheduler")
-            else "direct",
+            "format": "rows" if core.scheduler.connector._has_rows else "blocks",
             "first": generate(),
             "salted": generate(cache_salt=role),
             "sources": {

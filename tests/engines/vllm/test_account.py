@@ -42,7 +42,7 @@ def account_of(engine, prompt, *, forget=True, **params):
     return result.kv_transfer_params["kvorum"]["account"]
 
 
-@pytest.mark.parametrize("kind", ["llama", "gemma3_text"], ids=["direct", "tier"])
+@pytest.mark.parametrize("kind", ["llama", "gemma3_text"], ids=["blocks", "rows"])
 def test_each_cause_has_its_tokens(cluster, tmp_path, capsys, monkeypatch, kind):  # noqa: PLR0915  # one engine
     model = save_family(tmp_path, kind)
     own, moved, evicted, stalled, lost = (tokens(PROMPT, seed) for seed in range(5))
@@ -62,9 +62,6 @@ def test_each_cause_has_its_tokens(cluster, tmp_path, capsys, monkeypatch, kind)
     with start(model, cluster, options, **named) as engine:
         check(own, {"new": PROMPT})
         check(own, {"gpu": HIT, **TAIL}, forget=False)
-        if engine.route == "tier":
-            assert engine.llm.reset_prefix_cache()
-            check(own, {"other_cache": HIT, **TAIL}, forget=False)
         check(own, {"memory": HIT, **TAIL})
         check(moved, {"remote": HIT, **TAIL}, forget=False)
         check(evicted, {"evicted": HIT, **TAIL})

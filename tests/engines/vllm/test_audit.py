@@ -10,29 +10,33 @@ from concurrent.futures import Future
 from types import SimpleNamespace
 from unittest import mock
 
-import numpy as np
 import pytest
 import vllm
 
-from kvorum.client import Client
 from kvorum.client.engines.shared.audit import sampler
-from kvorum.client.engines.shared.keyed import KeyedStore
+from kvorum.client.engines.vllm.formats import row_audit
 from kvorum.client.engines.vllm.planning.auditor import Auditor
 from kvorum.client.engines.vllm.request_state import RequestState
-from kvorum.client.engines.vllm.tier import audit as tier_audit
+from kvorum.client.engines.vllm.worker import stored
 from kvorum.client.lowlevel.audit_calls import AuditCalls
-from kvorum.core.checksum import crc32c
 from kvorum.core.errors import InvalidArgumentError, UnavailableError
 from kvorum.tools.local.cluster import LocalCluster, LocalSettings
 from tests.engines.environments import ROOT
-from tests.engines.vllm.engine import intercept, metric, start, unloaded
+from tests.engines.vllm.engine import (
+    change_block,
+    intercept,
+    intercept_stores,
+    metric,
+    start,
+    unloaded,
+)
 from tests.engines.vllm.models import FAMILIES, save_family, save_model, tokens
 from tests.engines.vllm.wheels import cpu_build
 from tests.integration.support.settling import eventually
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1_800)]
 
-both_routes = pytest.mark.parametrize("kind", ["llama", "gemma3_text"])
+both_formats = pytest.mark.parametrize("kind", ["llama", "gemma3_text"])
 PROMPTS = [tokens(1000, f"audit {at}") for at in range(32)]
 HIT = 896
 
@@ -62,20 +66,19 @@ def send_all(engine):
     return [one.cached_tokens for batch in batches for one in engine.generate_all(batch, 1)]
 
 
-def transpose(memory):
+def transpose(values):
     """Exchange the token and channel axes of each head."""
-    heads = np.frombuffer(memory, np.float32).reshape(-1, 128, 32)
+    heads = values.reshape(-1, 128, 32)
     heads[:] = heads.transpose(0, 2, 1).reshape(heads.shape)
 
 
-def store_transposed(_tokens, blocks, **_):
-    """As from a device with another layout, so the checksums match."""
-    for at, block in enumerate(blocks):
-        transpose(block)
-        blocks._checksums[at] = crc32c(block)
+def store_transposed(_segment, blocks):
+    """As from a device with another layout."""
+    for at in range(len(blocks)):
+        change_block(blocks, at, transpose)
 
 
-@both_routes
+@both_formats
 @pytest.mark.parametrize("fault", ["checkpoint", "layout"])
 def test_wrong_hits_pause_an_engine_even_if_it_cannot_report(
     cluster, tmp_path, caplog, monkeypatch, kind, fault
@@ -87,10 +90,7 @@ def test_wrong_hits_pause_an_engine_even_if_it_cannot_report(
     with pytest.MonkeyPatch.context() as patch:
         if fault == "layout":
             # Reading the blocks gathers them, and the store then sends that memory.
-            intercept(patch, "store", store_transposed, Client)
-            intercept(
-                patch, "put", lambda rows, *_: [transpose(x.runs[0]) for x in rows], KeyedStore
-            )
+            intercept_stores(patch, store_transposed)
         with start(other if fault == "checkpoint" else model, cluster, options) as writer:
             send_all(writer)
     with start(model, cluster, options, asynchronous=True) as engine:
@@ -115,7 +115,7 @@ def test_wrong_hits_pause_an_engine_even_if_it_cannot_report(
         assert metric("kvorum_client_audit_failed") == 0
 
 
-@both_routes
+@both_formats
 def test_right_hits_lose_one_block_and_at_most_a_hundredth(cluster, tmp_path, kind):
     with start(save_family(tmp_path, kind, seed=72), cluster) as engine:
         send_all(engine)
@@ -127,7 +127,7 @@ def test_right_hits_lose_one_block_and_at_most_a_hundredth(cluster, tmp_path, ki
     assert reasons["audit"] <= sum(cached) / 100
 
 
-@both_routes
+@both_formats
 def test_in_report_mode_an_engine_keeps_loading(cluster, tmp_path, monkeypatch, caplog, kind):
     options = {"weights_revision": "reported", "audit": "Report"}
     with start(save_family(tmp_path / "other", kind, seed=73), cluster, options) as writer:
@@ -171,7 +171,7 @@ def test_an_unknown_mode_is_refused(cluster, tmp_path):
         pytest.param("llama", {}, {}, marks=pytest.mark.smoke),
         ("llama", {}, {"dtype": "bfloat16", "kv_cache_dtype": "fp8"}),
         ("llama", {}, {"tensor_parallel_size": 2}),
-        ("llama", {"route": "tier"}, {"block_size": 32}),
+        ("llama", {"format": "rows"}, {"block_size": 32}),
         ("llama", {"canonical_layout": True}, {}),
         ("gemma3_text", {}, {"block_size": 32}),
         ("gemma3_text", {}, {"tensor_parallel_size": 2}),
@@ -186,26 +186,26 @@ def test_each_layout_compares_all_attention_layers(cluster, tmp_path, kind, opti
         pytest.MonkeyPatch.context() as patch,
         start(model, cluster, options, **family.arguments | arguments) as engine,
     ):
-        patch.setattr(tier_audit, "_PROMPTS_PER_START", 1)
+        patch.setattr(row_audit, "_PROMPTS_PER_START", 1)
         intercept(patch, "record", lambda *x, **_: layers.extend(x[-1]), Auditor)
         cold = engine.generate(prompt, max_tokens=1)
-        engine.generate(tokens(1000, "leaves other bytes in the pages and rows"))
+        engine.generate(tokens(1000, "leaves other bytes in the pages"))
         with audits() as results, unloaded() as reasons:
             warm = engine.generate(prompt, max_tokens=1)
     assert (results, reasons) == ({"match": 1}, {"audit": family.block_tokens})
     per_rank = 4 if kind == "gemma3_text" else 2
-    assert len(layers) == per_rank * arguments.get("tensor_parallel_size", 1)
+    heads = 2 if options.get("canonical_layout") else 1  # each is a part
+    assert len(layers) == per_rank * heads * arguments.get("tensor_parallel_size", 1)
     warm.assert_equals(cold, tolerance=0.1)
 
 
-@both_routes
+@both_formats
 @pytest.mark.usefixtures("every_hit")
 def test_a_block_that_cannot_be_fetched_is_no_difference(cluster, tmp_path, monkeypatch, kind):
     prompt = tokens(200, "one block")
     with start(save_family(tmp_path, kind, seed=76), cluster) as engine:
         cold = engine.generate(prompt)
-        intercept(monkeypatch, "fetch", lambda *_, **__: 1 / 0, Client)
-        intercept(monkeypatch, "get", lambda *_: 1 / 0, KeyedStore)
+        intercept(monkeypatch, "fetch", lambda *_: 1 / 0, stored)
         with audits() as results:
             engine.generate(prompt).assert_equals(cold)
     assert results == {"incomplete": 1}
@@ -215,8 +215,8 @@ def test_a_block_that_cannot_be_fetched_is_no_difference(cluster, tmp_path, monk
 def test_two_thousand_audits_of_right_kv_from_another_release_stop_nothing(tmp_path):
     experts = {"num_hidden_layers": 4, "num_local_experts": 8, "num_experts_per_tok": 2}
     models = [
-        save_model(tmp_path / "direct", "mixtral", **experts),
-        save_model(tmp_path / "tier", "mixtral", sliding_window=256, **experts),
+        save_model(tmp_path / "blocks", "mixtral", **experts),
+        save_model(tmp_path / "rows", "mixtral", sliding_window=256, **experts),
     ]
     paths = {vllm.__version__: "", "0.31.0": str(cpu_build("0.31.0"))}
 

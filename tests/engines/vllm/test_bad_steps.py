@@ -1,4 +1,4 @@
-"""The KV of failed, withdrawn and non-finite steps does not reach the cluster, on either route."""
+"""The KV of failed, withdrawn and non-finite steps does not reach the cluster, in either format."""
 
 import itertools
 import secrets
@@ -20,15 +20,15 @@ UNVERIFIED = "kvorum_client_unverified_tokens_total"
 
 @pytest.fixture(
     scope="module",
-    params=list(itertools.product(("direct", "tier"), ("sync", "async"))),
+    params=list(itertools.product(("blocks", "rows"), ("sync", "async"))),
     ids="-".join,
 )
 def engine(request, cluster, tmp_path_factory):
-    route, scheduling = request.param
+    stored_format, scheduling = request.param
     model = save_model(tmp_path_factory.mktemp("model"))
     steps = {"max_num_batched_tokens": 256, "max_num_seqs": 2, "scheduling_policy": "priority"}
     with start(
-        model, cluster, {"route": route}, asynchronous=scheduling == "async", **steps
+        model, cluster, {"format": stored_format}, asynchronous=scheduling == "async", **steps
     ) as started:
         yield started
 
@@ -66,7 +66,7 @@ def test_the_last_step_of_an_in_process_engine_is_saved(engine, prompt):
 
 def test_a_failed_step_is_saved_by_neither_its_request_nor_a_retry(engine, prompt):
     compute_first_chunk(engine, prompt)
-    faults.fail_step(engine, keeps_reports=engine.route == "tier")
+    faults.fail_step(engine, keeps_reports=False)
     engine.generate_all([prompt])  # it may hit the pages of the failed step
     engine.generate_all([prompt])
     assert_right_hit(engine, prompt)

@@ -6,24 +6,18 @@ import pytest
 import vllm
 
 from kvorum.client.engines.shared.break_even import BreakEven
-from kvorum.client.engines.shared.keyed import KeyedStore
 from kvorum.client.engines.vllm.planning import lookups
 from kvorum.client.engines.vllm.request_state import Phase
-from kvorum.client.engines.vllm.tier import host_cache
 from tests.engines.vllm.engine import intercept, metric, start, unloaded
 from tests.engines.vllm.models import save_family, tokens
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
-ROW_BYTES = 128 << 10
-"""Of the Gemma model, in which a hit of 640 tokens has six rows."""
-
 
 @pytest.fixture(scope="class", params=["llama", "gemma3_text"])
 def engine(request, cluster, tmp_path_factory):
     model = save_family(tmp_path_factory.mktemp("model"), request.param, seed=50)
-    options = {"cpu_bytes_to_use": 16 * ROW_BYTES}
-    with start(model, cluster, options, asynchronous=True, max_num_seqs=2) as running:
+    with start(model, cluster, asynchronous=True, max_num_seqs=2) as running:
         yield running
 
 
@@ -119,41 +113,6 @@ class TestQueue:
         assert reasons == {"lookup_late": 640}
 
 
-class TestSmallHostCache:
-    @pytest.fixture(scope="class")
-    def engine(self, cluster, tmp_path_factory):
-        model = save_family(tmp_path_factory.mktemp("model"), "gemma3_text", seed=51)
-        options = {"cpu_bytes_to_use": 12 * ROW_BYTES}
-        with start(model, cluster, options, max_num_batched_tokens=256) as running:
-            assert running.scheduler.capacity_tokens == 1024
-            yield running
-
-    def test_a_longer_prompt_restores_as_much_as_fits(self, engine):
-        prompt = tokens(1300, "longer")
-        cold = engine.generate(prompt)
-        with unloaded() as reasons:
-            warm = engine.generate(prompt)
-        assert (warm.cached_tokens, reasons) == (1024, {"host_cache": 256})
-        warm.assert_equals(cold)
-
-    def test_a_request_waits_only_so_long_for_room(self, engine, monkeypatch):
-        (first, second), _ = stored_prompts(engine, "stuck", 2)
-        gate, steps = threading.Event(), engine.llm.llm_engine
-        monkeypatch.setattr(host_cache, "_WAIT_S_MAX", 0.0)
-        intercept(monkeypatch, "get", lambda *_: gate.wait(60), KeyedStore)
-        with unloaded() as reasons:
-            engine.submit(first)
-            engine.step_until(lambda: engine.scheduler._host.loading_rows)
-            with monkeypatch.context() as patch:  # vLLM finds no row for it
-                patch.setattr(engine.scheduler, "has", lambda *_: False)
-                engine.submit(second)
-                while not any(output.finished for output in steps.step()):
-                    pass
-            gate.set()
-            engine.settle()
-        assert reasons == {"host_cache": 640}
-
-
 @pytest.mark.parametrize("kind", ["llama", "gemma3_text"])
 def test_a_later_release_keeps_the_cache_only_with_equal_weights(
     cluster, tmp_path, monkeypatch, kind
@@ -182,7 +141,6 @@ def test_requests_do_not_wait_behind_stalled_loads(cluster, tmp_path, monkeypatc
         prompts, cold = stored_prompts(engine, "stalled", 12)
         engine.scheduler.load_policy.queue._base_s = 1.0  # the default
         intercept(monkeypatch, "load", stall)
-        intercept(monkeypatch, "get", stall, KeyedStore)
         stored_bytes = metric("kvorum_client_stored_bytes_total")
         with unloaded() as reasons:
             for prompt in prompts:

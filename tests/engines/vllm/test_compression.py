@@ -20,8 +20,10 @@ async def ratio_on_host(cluster):
     return 1 + host.counters.get("warm_arena_saved_bytes", 0) / used if used else 1
 
 
-@pytest.mark.parametrize(("family", "route"), [("llama", "direct"), ("gemma3_text", "tier")])
-def test_a_compressed_hit_gives_the_same_output(tmp_path, family, route):
+@pytest.mark.parametrize(
+    ("family", "stored_format"), [("llama", "blocks"), ("gemma3_text", "rows")]
+)
+def test_a_compressed_hit_gives_the_same_output(tmp_path, family, stored_format):
     model, prompt = save_family(tmp_path, family), tokens(700, "compressed")
     options = {"codec": "lossless", "host": "host-0"}
     with (
@@ -32,5 +34,5 @@ def test_a_compressed_hit_gives_the_same_output(tmp_path, family, route):
         cold = engine.generate(prompt)
         eventually(lambda: asyncio.run(ratio_on_host(cluster)), holds=lambda ratio: ratio > 1.4)
         warm = engine.generate(prompt)
-        assert (engine.route, cold.cached_tokens, warm.cached_tokens) == (route, 0, 640)
+        assert (engine.format, cold.cached_tokens, warm.cached_tokens) == (stored_format, 0, 640)
         assert warm.token_ids == cold.token_ids

@@ -31,9 +31,9 @@ def test_one_engine_loads_what_the_other_stored(cluster, tmp_path, kind):
         server.headers["X-data-parallel-rank"] = "1"
         warm = server.generate(prompt)
         pages = [read_url(f"http://127.0.0.1:{port}/metrics") for port in ports[::PORTS_PER_ENGINE]]
-        routes = re.findall(r"route=(\w+)", server.log)
+        formats = re.findall(r"format=(\w+)", server.log)
 
-    assert routes == [FAMILIES[kind].route] * 2
+    assert formats == [FAMILIES[kind].format] * 2
     assert warm.equals(cold)
     assert warm.cached_tokens == stored.cacheable
     loaded = [metric(page, "kvorum_client_cached_tokens_total") for page in pages]

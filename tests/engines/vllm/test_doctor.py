@@ -18,12 +18,11 @@ import pytest
 
 from kvorum.cli.commands import doctor as command
 from kvorum.cli.main import run
-from kvorum.client import KeyExtras
-from kvorum.client.engines.shared.keyed import KeyedStore, Value
 from kvorum.client.engines.shared.settings import ConnectorSettings
-from kvorum.client.engines.vllm.formats.row_store import RowGroup, RowStore
+from kvorum.client.lowlevel.opaque import OpaqueBlock, OpaqueOps
 from kvorum.tools.doctor.vllm_check import NAMESPACE_PREFIX, prompt
 from kvorum.tools.local.cluster import LocalCluster, LocalSettings
+from tests.engines.vllm.families import row_parts
 from tests.engines.vllm.models import FAMILIES, save_family
 from tests.engines.vllm.server import kvorum_config
 from tests.engines.vllm.two_hosts import node_flags, on_host
@@ -114,7 +113,7 @@ def test_passes_with_the_arguments_of_a_deployment(settings, tmp_path, capfd, ki
     assert failed == {}
     passed = {one["check"] for one in report["checks"] if one["status"] == "ok"}
     assert {"restart", "burst", "longest prompt", "audit", "logprobs"} <= passed
-    assert report["vllm"]["route"] == FAMILIES[kind].route
+    assert report["vllm"]["format"] == FAMILIES[kind].format
     assert not any(text in json.dumps(report) for text in (TOKEN, API_KEY, "production"))
     assert run(["plan", str(model), *report["vllm"]["plan_flags"].split()]) == 0
 
@@ -138,7 +137,7 @@ def test_checks_an_engine_on_two_hosts(settings, tmp_path, monkeypatch):
         assert {"hosts", "restart", "burst", "longest prompt", "audit", "logprobs"} <= passed
     assert [process.returncode for process in doctors] == [0, 0]
     assert reports[0]["vllm"] == reports[1]["vllm"]
-    assert reports[0]["vllm"]["route"] == "tier"
+    assert reports[0]["vllm"]["format"] == "rows"
     assert reports[0]["vllm"]["load_bytes_per_s"] is None  # the model is tiny
 
 
@@ -155,14 +154,14 @@ def copy_first_block(settings, source, target):
             assert client.fetch(hit, into=[block]).tokens == BLOCK_TOKENS
             assert client.store(target, [block], overwrite=True)
         return
-    with contextlib.closing(KeyedStore(settings, namespace.fingerprint, BLOCK_TOKENS)) as store:
-        groups = dict.fromkeys((0, 1), RowGroup(BLOCK_TOKENS, is_sparse=False, extra_rows=0))
-        rows = [RowStore(store, groups, 0, 0).names(x, KeyExtras()) for x in (source, target)]
-        sizes = store.sizes([rows[0][group][0] for group in groups])
-        group = max(groups, key=sizes.__getitem__)  # the window's group lacks that row
-        row = memoryview(bytearray(sizes[group]))
-        assert store.get([Value(rows[0][group][0], [row])]) == [True]
-        assert store.put([Value(rows[1][group][0], [row])]) == [True]
+    with settings.open_client(namespace.fingerprint) as client:
+        ops = OpaqueOps(client)
+        sources, targets = (row_parts(tokens, BLOCK_TOKENS, 0) for tokens in (source, target))
+        sizes = [block.size_bytes if block else 0 for block in ops.lookup(sources, 0, 0.0)]
+        size = max(sizes)  # the window's group lacks that row
+        group, row = sizes.index(size), [memoryview(bytearray(size))]
+        assert ops.fetch([OpaqueBlock(sources[group], row, size)], BLOCK_TOKENS)
+        assert ops.store([OpaqueBlock(targets[group], row, size)], BLOCK_TOKENS)
 
 
 @pytest.mark.parametrize("kind", ["llama", "gemma3_text"])

@@ -50,7 +50,6 @@ def test_returning_turns_stay_on_their_host(tmp_path, kind, pages):
     assert result["workers"] == 2
     assert result["stayed"] >= 0.95 * RETURNING_TURNS, result
     assert result["cached_tokens"] >= 1_024 * RETURNING_TURNS
-    if kind == "llama":  # the tier route's own host cache holds all conversations
-        assert result["loaded_tokens"] >= 0.8 * result["cached_tokens"]
+    assert result["loaded_tokens"] >= 0.8 * result["cached_tokens"]
     computed, restored = result["answers"]
     assert computed == restored != ""

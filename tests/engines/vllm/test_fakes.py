@@ -252,7 +252,7 @@ def test_the_scheduler_calls_its_connector_alike(originals, scenario):
 
 def test_vllm_accepts_the_messages_of_a_connector(originals):
     originals.start_connector()
-    page = messages.PageFormat("cpu", "LBNHC", [], [], 1, 1, "host", prefix_caching=True)
+    page = messages.PageFormat("cpu", "LBNHC", [], [], 1, "host", prefix_caching=True)
     for message, kind in (
         (page, base.KVConnectorHandshakeMetadata),
         (Transfers(None, [], []), base.KVConnectorMetadata),

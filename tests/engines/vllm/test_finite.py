@@ -1,52 +1,50 @@
-"""The check for non-finite KV, on each element type and on the views of GPU backends."""
+"""The check for non-finite KV, on the views of GPU backends."""
 
 from types import SimpleNamespace
 
+import numpy as np
 import pytest
 import torch
 from vllm.v1.kv_cache_layout import KVCacheLayout
 
-from kvorum.client.engines.vllm.model import finite
-from kvorum.client.engines.vllm.model.finite import FiniteCheck, float_views
+from kvorum.client.engines.shared.floats import format_of
+from kvorum.client.engines.vllm.model.finite import float_views
+from kvorum.client.engines.vllm.transfer.cpu import CpuPages
+from kvorum.client.engines.vllm.transfer.layout import PageLayout
+from kvorum.client.engines.vllm.worker import parts
 from tests.engines.vllm.test_pages import MODELS, PAGES, extensible_layers, random_layers
 
 pytestmark = pytest.mark.smoke
+
+
+def first_non_finite(layout, page_ids):
+    """Gather each page as a block."""
+    pages, table = CpuPages(layout), np.int32(page_ids)[:, None]
+    return pages.gather(
+        table, pages.allocate(table.size * layout.page_bytes), None
+    ).non_finite_block
 
 
 def first_refused(tensor, **attributes):
     attributes["get_attn_backend"] = lambda: SimpleNamespace(get_name=lambda: "FLASHINFER")
     modules = SimpleNamespace(static_forward_context={"layer": SimpleNamespace(**attributes)})
     config = SimpleNamespace(compilation_config=modules, speculative_config=None)
-    check = FiniteCheck(float_views(config, {"layer": tensor}).values(), len(tensor))
-    return check.launch(range(len(tensor))).first_non_finite()
-
-
-@pytest.mark.parametrize(
-    "name", ["bfloat16", "float16", "float8_e4m3fn", "float8_e4m3fnuz", "float8_e5m2"]
-)
-def test_every_bit_pattern_is_classified_as_by_torch(name):
-    dtype = getattr(torch, name)
-    bits = torch.arange(256**dtype.itemsize).to(getattr(torch, f"int{8 * dtype.itemsize}"))
-    values = bits.view(dtype).float()
-    check = FiniteCheck([bits[:, None].repeat(1, 32).view(dtype)], len(bits))
-    right = (values.abs() < 1e30).nonzero()[:, 0].tolist()
-    assert check.launch(right).first_non_finite() is None
-    for page in (~values.isfinite()).nonzero()[:, 0].tolist():
-        assert check.launch([0, page]).first_non_finite() == 1
+    layer = parts._Layer("layer", tensor, float_views(config, {"layer": tensor}).get("layer"), None)
+    return first_non_finite(parts._layout([layer], len(tensor)), range(len(tensor)))
 
 
 @pytest.mark.parametrize("layout", [*KVCacheLayout, None])
-def test_one_nan_is_found_in_any_layer_and_piece(monkeypatch, layout):
+def test_one_nan_is_found_in_any_layer(layout):
     (spec,) = MODELS["bfloat16"]
     layers = random_layers([spec], layout) if layout else extensible_layers([(spec, 5)])
-    monkeypatch.setitem(finite._PIECE_BYTES, "cpu", 2 * len(layers) * spec.page_size_bytes)
-    check, pages = FiniteCheck(layers, PAGES), [9, 2, 15, 0, 4]
+    numbers = {layer.data_ptr(): format_of(layer.dtype) for layer in layers}
+    checked, pages = PageLayout(layers, PAGES, numbers), [9, 2, 15, 0, 4]
     for layer in layers:
         layer[pages] = 1.0  # the other pages have random bits
-    assert check.launch(pages).first_non_finite() is None
+    assert first_non_finite(checked, pages) is None
     for position in reversed(range(len(pages))):
         layers[position][pages[position], -1, -1, -1] = torch.nan
-        assert check.launch(pages).first_non_finite() == position
+        assert first_non_finite(checked, pages) == position
 
 
 @pytest.mark.parametrize(

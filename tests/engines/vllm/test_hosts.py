@@ -21,13 +21,13 @@ def holders(client, prompt):
     return {block.nodes[0] for block in client.lookup(prompt, budget_s=30).blocks}
 
 
-def test_the_tier_route_restores_a_prompt_from_another_host(cluster, tmp_path):
+def test_rows_restore_a_prompt_from_another_host(cluster, tmp_path):
     model, prompt = save_family(tmp_path, "gemma3_text"), tokens(700, "moves")
     with start(model, cluster, {"host": "host-0"}) as engine:
         cold = engine.generate(prompt)
     with start(model, cluster, {"host": "host-1"}) as engine:
         warm = engine.generate(prompt)
-        assert engine.route == "tier"
+        assert engine.format == "rows"
         assert engine.client.core.operations.meta.home.name == "host-1"
     assert warm.cached_tokens == 640
     warm.assert_equals(cold)

@@ -39,7 +39,7 @@ def test_an_old_release_is_refused_by_name(monkeypatch, version):
 def test_an_untested_release_is_refused_only_if_it_lacks_something(monkeypatch, version):
     monkeypatch.setattr(vllm, "__version__", version)
     releases.check()
-    releases.check(releases.TIER_NEEDS)
+    releases.check(releases.ROW_NEEDS)
     monkeypatch.delattr(BlockPool, "touch")
     with pytest.raises(InvalidArgumentError, match=r"it lacks BlockPool\.touch"):
         releases.check()
@@ -167,14 +167,12 @@ class TestFingerprint:
         """Return a function for the fingerprint of the engine's present configuration."""
         config = engine.core.vllm_config
 
-        def compute(endpoint="127.0.0.1:1"):
+        def compute():
             layers = config.compilation_config.static_forward_context
             tensors = {name: layer.kv_cache for name, layer in layers.items()}
-            page = page_formats.page_format(
-                config, engine.core.scheduler.kv_cache_config, tensors, 1 << 17
-            )
-            settings = ConnectorSettings.parse({"endpoints": endpoint})
-            return identity.session_of(config, 128, {(0, 0): page}, settings, None).fingerprint
+            page = page_formats.page_format(config, engine.core.scheduler.kv_cache_config, tensors)
+            formats = {(0, 0): dataclasses.replace(page, parts={0: [1 << 17]})}
+            return identity.block_fingerprint(config, 128, formats, None)
 
         assert compute() == engine.client.fingerprint
         return compute
@@ -186,14 +184,15 @@ class TestFingerprint:
         )
         layers = config.compilation_config.static_forward_context
         tensors = {name: layer.kv_cache for name, layer in layers.items()}
-        page = page_formats.page_format(
-            config, engine.core.scheduler.kv_cache_config, tensors, 1 << 17
-        )
+        page = page_formats.page_format(config, engine.core.scheduler.kv_cache_config, tensors)
         for host, home in ((page.host, None), ("elsewhere", boot_id())):
             formats = {(0, 0): page, (1, 0): dataclasses.replace(page, host=host)}
-            assert identity.session_of(config, 128, formats, settings, None).home == home
+            assert (
+                identity.session_of(config, engine.client.fingerprint, formats, settings).home
+                == home
+            )
 
-    def test_it_has_the_fp8_variant_and_scales(self, engine, cluster, fingerprint, monkeypatch):
+    def test_it_has_the_fp8_variant_and_scales(self, engine, fingerprint, monkeypatch):
         layer = next(
             iter(engine.core.vllm_config.compilation_config.static_forward_context.values())
         )
@@ -201,10 +200,8 @@ class TestFingerprint:
         seen = {engine.client.fingerprint, fingerprint()}
         monkeypatch.setattr(layer, "_v_scale", torch.tensor(0.5))
         seen.add(fingerprint())
-        # The engine's namespace has neither, so it must not be used.
-        assert fingerprint(cluster.endpoints[0]) == fingerprint()
         monkeypatch.setattr(type(current_platform), "fp8_dtype", lambda _: torch.float8_e4m3fnuz)
-        seen.add(fingerprint(cluster.endpoints[0]))
+        seen.add(fingerprint())
         assert len(seen) == 4
 
     def test_it_has_the_weights_of_a_draft_model_and_not_their_path(

@@ -226,5 +226,4 @@ def test_without_host_nodes_only_vllms_own_events_are_published(cluster, tmp_pat
         engine.assert_restores(prompt, RESTORED[kind])
         assert engine.router.credit(prompt, "GPU") == WHOLE_PAGES
         assert engine.router.credit(prompt) == 0
-        has_placeholders = any(event.get("medium") == "CPU" for event in engine.router.events)
-        assert has_placeholders == (engine.route == "tier")
+        assert not any(event.get("medium") == "CPU" for event in engine.router.events)

@@ -43,7 +43,7 @@ def config_of(directory="/nonexistent", **options):
 
 
 def fingerprint(**options):
-    return identity.tier_fingerprint(config_of(**options), {}, "rows", "weights", is_portable=False)
+    return identity.row_fingerprint(config_of(**options), {}, "rows", "weights", is_portable=False)
 
 
 def media_hash(**options):

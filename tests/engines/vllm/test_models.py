@@ -15,8 +15,9 @@ from vllm.lora.request import LoRARequest
 from vllm.model_executor.models.config import MODELS_CONFIG_MAP, VerifyAndUpdateConfig
 
 from kvorum.client.engines.shared import settings
-from kvorum.client.engines.vllm.formats import choice as routes
+from kvorum.client.engines.vllm.formats import choice
 from kvorum.client.engines.vllm.model.identity import block_tokens_of
+from kvorum.client.engines.vllm.worker import worker
 from kvorum.core.errors import (
     FingerprintError,
     InvalidArgumentError,
@@ -109,8 +110,8 @@ def test_latent_attention_is_stored_and_fetched_once_for_all_ranks(cluster, tmp_
     )
     # Most CPUs cannot prefill after a cached prefix, so the connector would bypass this model.
     # They can decode after one, so the prompt has one more token than its hit.
-    prompt, obstacle = tokens(257, "latent"), routes.reuse_obstacle
-    monkeypatch.setattr(routes, "reuse_obstacle", lambda _: None)
+    prompt, obstacle = tokens(257, "latent"), choice.reuse_obstacle
+    monkeypatch.setattr(choice, "reuse_obstacle", lambda _: None)
     monkeypatch.setattr(settings, "_EXPORTER", settings._Exporter())
     port, *worker_ports = free_ports(3)
     with (
@@ -125,16 +126,18 @@ def test_latent_attention_is_stored_and_fetched_once_for_all_ranks(cluster, tmp_
         pages = "".join(read_url(f"http://127.0.0.1:{at}/metrics") for at in worker_ports)
         fetched = re.findall(r"^kvorum_client_fetched_blocks_total\S* (\S+)", pages, re.MULTILINE)
         assert sum(map(float, fetched)) == 2
-        assert not list(Path(routes.SHARED_MEMORY).glob("kvorum-*/*"))
+        assert not list(Path(worker._SHARED_MEMORY).glob("kvorum-*/*"))
 
 
-@pytest.mark.parametrize("route", ["direct", "tier"])
-def test_adapters_share_by_content(cluster, llama, tmp_path, route):
+@pytest.mark.parametrize("stored_format", ["blocks", "rows"])
+def test_adapters_share_by_content(cluster, llama, tmp_path, stored_format):
     prompt = tokens(300, "lora")
     first = LoRARequest("sql", 1, save_adapter(tmp_path / "first", 0))
     renamed = LoRARequest("copy", 2, save_adapter(tmp_path / "copy", 0))
     other = LoRARequest("sql", 3, save_adapter(tmp_path / "other", 1))
-    with start(llama, cluster, {"route": route}, enable_lora=True, dtype="bfloat16") as engine:
+    with start(
+        llama, cluster, {"format": stored_format}, enable_lora=True, dtype="bfloat16"
+    ) as engine:
 
         def cached(lora):
             return engine.generate(prompt, lora=lora).cached_tokens
@@ -178,10 +181,10 @@ def audio(seed):
     return {"multi_modal_data": {"audio": (samples, 16_000)}}
 
 
-@pytest.mark.parametrize("route", ["direct", "tier"])
-def test_other_media_share_only_the_blocks_before_them(cluster, listener, route):
+@pytest.mark.parametrize("stored_format", ["blocks", "rows"])
+def test_other_media_share_only_the_blocks_before_them(cluster, listener, stored_format):
     model, prompt = listener
-    with start(model, cluster, {"route": route}, skip_tokenizer_init=False) as engine:
+    with start(model, cluster, {"format": stored_format}, skip_tokenizer_init=False) as engine:
         engine.assert_restores(prompt, 384, **audio(1))
         other = engine.generate(prompt, **audio(2))
         assert other.cached_tokens == 128
@@ -209,7 +212,7 @@ def test_prompt_embeddings_bypass_the_cache(cluster, llama):
     ("kind", "options", "arguments", "reason"),
     [
         ("mamba", {}, {}, "does not support prefix caching"),
-        ("mistral", {"route": "direct"}, {}, "one group of full attention"),
+        ("mistral", {"format": "blocks"}, {}, "one group of full attention"),
         (
             "nemotron_h",
             {},
@@ -218,7 +221,7 @@ def test_prompt_embeddings_bypass_the_cache(cluster, llama):
         ),
     ],
 )
-def test_models_that_no_route_serves_are_refused(
+def test_models_that_no_format_serves_are_refused(
     cluster, tmp_path, kind, options, arguments, reason
 ):
     configs = {"mamba": {"state_size": 16}, "mistral": {"sliding_window": 64}}
@@ -268,13 +271,15 @@ def test_a_model_for_which_vllm_turns_prefix_caching_off_bypasses_the_cache(
     [
         ({"endpont": "x"}, {}, InvalidArgumentError, "option 'endpont'.*did you mean endpoints"),
         ({"memory_bytes": "1MiB"}, {"block_size": 1024}, InvalidArgumentError, "at least 2097152"),
-        ({"route": "direct", "canonical_layout": True}, {}, InvalidArgumentError, "auto or tier"),
-        ({"route": "teir"}, {}, InvalidArgumentError, "one of auto, direct, tier"),
+        ({"format": "blocks", "canonical_layout": True}, {}, InvalidArgumentError, "auto or rows"),
+        ({"format": "rwos"}, {}, InvalidArgumentError, "one of auto, blocks, rows"),
+        ({"route": "tier"}, {}, InvalidArgumentError, "option 'route'"),
+        ({"cpu_bytes_to_use": "1GiB"}, {}, InvalidArgumentError, "option 'cpu_bytes_to_use'"),
         (
-            {"route": "tier", "cpu_bytes_to_use": "64KiB"},
-            {},
+            {"format": "rows", "memory_bytes": "1MiB"},
+            {"block_size": 1024},
             InvalidArgumentError,
-            "at least 524288",
+            "at least 2097152",
         ),
         ({}, {"load_format": "dummy"}, FingerprintError, "weights_revision"),
     ],

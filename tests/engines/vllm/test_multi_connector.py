@@ -7,7 +7,6 @@ import pytest
 from vllm.config import KVTransferConfig
 from vllm.distributed.kv_transfer import get_kv_transfer_group
 
-from kvorum.client.engines.shared.keyed import KeyedStore
 from kvorum.core.errors import InvalidArgumentError
 from kvorum.tools.local.cluster import LocalCluster, LocalSettings
 from kvorum.tools.local.ports import free_ports
@@ -52,15 +51,15 @@ def test_a_prompt_is_restored_and_a_failed_load_recomputes(
     with start(save_family(tmp_path, kind, seed=20), cluster, kv_transfer_config=config) as engine:
         engine.assert_restores(prompt, 640)
         intercept(monkeypatch, "load", lambda *_, **__: 1 / 0)
-        intercept(monkeypatch, "get", lambda *_: 1 / 0, KeyedStore)
         engine.generate(prompt).assert_equals(engine.recompute(prompt))
 
 
-def test_a_policy_that_would_fail_requests_is_refused(cluster, tmp_path):
+@pytest.mark.parametrize("kind", ["llama", "gemma3_text"])
+def test_a_policy_that_would_fail_requests_is_refused(cluster, tmp_path, kind):
     config = KVTransferConfig(**multi(kvorum_config(endpoints=cluster.endpoints[0]), policy="fail"))
     with (
         pytest.raises(InvalidArgumentError, match='"kv_load_failure_policy": "recompute"'),
-        start(save_family(tmp_path, "llama"), cluster, kv_transfer_config=config),
+        start(save_family(tmp_path, kind), cluster, kv_transfer_config=config),
     ):
         pass
 
@@ -98,10 +97,10 @@ def test_prefill_uses_kvorum_and_decode_gets_the_prompt_from_prefill(cluster, tm
         assert re.search(nixl_bytes, read_url(f"{decode.url}/metrics"), re.MULTILINE)
 
 
-@pytest.mark.parametrize("route", ["direct", "tier"])
-def test_options_select_nixl_as_kvorums_own_transport(tmp_path, monkeypatch, route):
+@pytest.mark.parametrize("stored_format", ["blocks", "rows"])
+def test_options_select_nixl_as_kvorums_own_transport(tmp_path, monkeypatch, stored_format):
     monkeypatch.setenv("KVORUM_NODE_ONE_SIDED_TRANSPORT", "nixl")
-    options = {"route": route, "transport": "tcp", "one_sided_transport": "nixl"}
+    options = {"format": stored_format, "transport": "tcp", "one_sided_transport": "nixl"}
     with (
         LocalCluster(LocalSettings(zones=1)) as cluster,
         start(save_family(tmp_path, "llama"), cluster, options) as engine,
@@ -111,8 +110,7 @@ def test_options_select_nixl_as_kvorums_own_transport(tmp_path, monkeypatch, rou
 
         def is_read_through_nixl():
             engine.generate(prompt).assert_equals(cold)
-            worker = getattr(get_kv_transfer_group(), "_worker", None)
-            client = worker._context.client.result() if worker else engine.client
+            client = get_kv_transfer_group()._worker._context.client.result()
             return client.stats.fetched_bytes_by_transport.get("nixl")
 
         eventually(is_read_through_nixl, "the transport has connected", deadline_s=60)

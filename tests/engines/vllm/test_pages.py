@@ -10,7 +10,6 @@ import weakref
 import numpy as np
 import pytest
 import torch
-from torch.utils._python_dispatch import TorchDispatchMode
 from vllm.v1.kv_cache_interface import (
     FullAttentionSpec,
     KVCacheTensor,
@@ -22,11 +21,10 @@ from vllm.v1.kv_cache_layout import KVCacheLayout
 
 from kvorum.client.buffers.deferred import BufferTooSmallError
 from kvorum.client.engines.shared.floats import FORMATS
-from kvorum.client.engines.vllm.model.finite import FiniteCheck
+from kvorum.client.engines.vllm.messages.transfers import SKIPPED_PAGE
 from kvorum.client.engines.vllm.transfer.buffers import HostBuffer
 from kvorum.client.engines.vllm.transfer.cpu import CpuPages
 from kvorum.client.engines.vllm.transfer.layout import PageLayout
-from kvorum.client.engines.vllm.transfer.pages import SKIPPED_PAGE
 from kvorum.client.engines.vllm.transfer.self_test import find_fault
 from kvorum.core.checksum import crc32c
 from kvorum.wire.connections.shared_memory import StagingArea
@@ -140,7 +138,7 @@ def test_a_staging_area_takes_more_blocks_than_the_buffer(monkeypatch, is_pinned
     monkeypatch.setattr(CpuPages, "can_use", lambda *_: is_pinned)
     layers = random_layers(MODELS["bfloat16"], KVCacheLayout.LBNHC)
     pages, expected = pages_of(layers), stored_blocks(layers, SAVED)
-    blocks = HostBuffer(pages, 2, len(expected[0])).defer(SAVED, None)
+    blocks = HostBuffer(pages, 2 * len(expected[0])).defer(pages, SAVED, None)
     with tempfile.TemporaryFile() as file:
         file.truncate(4 * blocks.block_bytes)
         stage = StagingArea(file.fileno(), 4 * blocks.block_bytes)
@@ -167,27 +165,11 @@ def test_unevenly_spaced_layers_are_stored_in_the_order_given(order):
     assert list(map(bytes, blocks)) == stored_blocks(layers, SAVED)
 
 
-def test_the_check_for_nan_slices_no_layers_whose_offsets_exceed_32_bits():
-    layers, indices = random_layers(MODELS["bfloat16"], KVCacheLayout.LBNHC), []
-
-    class Indices(TorchDispatchMode):
-        def __torch_dispatch__(self, function, types, args=(), kwargs=None):
-            if "index" in function.overloadpacket.__name__:
-                indices.append([index is not None for index in args[1]])
-            return function(*args, **(kwargs or {}))
-
-    check = FiniteCheck(layers, PAGES)
-    with Indices():
-        check.launch([1, 2])
-    assert indices == [[True, True]]
-
-
-@pytest.mark.parametrize("open_layers", [PageLayout, FiniteCheck])
-def test_the_memory_of_layers_lives_as_long_as_what_addresses_it(open_layers):
+def test_the_memory_of_layers_lives_as_long_as_their_layout():
     arrays = [np.zeros((PAGES, 8), np.float32) for _ in range(LAYERS)]
     arrays.sort(key=lambda array: array.ctypes.data)
     references = [weakref.ref(array) for array in arrays]
-    opened = open_layers(map(torch.from_numpy, arrays), PAGES)
+    opened = PageLayout(map(torch.from_numpy, arrays), PAGES)
     del arrays
     gc.collect()
     assert all(reference() is not None for reference in references)

@@ -40,12 +40,12 @@ def test_the_plugin_imports_nothing_that_vllm_has_not_loaded(module):
 @pytest.mark.parametrize(
     ("kind", "config", "environment"),
     [
-        pytest.param("llama", plugin_config, {"VLLM_PLUGINS": "kvorum"}, id="direct"),
+        pytest.param("llama", plugin_config, {"VLLM_PLUGINS": "kvorum"}, id="blocks"),
         pytest.param(
             "gemma3_text",
             lambda **options: multi(plugin_config(**options)),
             {},
-            id="tier in a MultiConnector",
+            id="rows in a MultiConnector",
         ),
         pytest.param("llama", kvorum_config, {"VLLM_PLUGINS": ""}, id="module path, no plug-in"),
     ],

@@ -28,7 +28,7 @@ from tests.engines.vllm.test_multi_connector import multi
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
-both_routes = pytest.mark.parametrize("kind", ["llama", "gemma3_text"])
+both_formats = pytest.mark.parametrize("kind", ["llama", "gemma3_text"])
 HIT = 256
 IDS = itertools.count(1)
 
@@ -194,7 +194,7 @@ def test_a_user_is_deleted_with_the_blocks_of_both_adapters(cluster, tmp_path):
         assert [shared(engine, prompt, path) for path in paths] == [0, 0]
 
 
-@both_routes
+@both_formats
 def test_a_server_with_two_ranks_swaps_through_its_api(cluster, tmp_path, kind):
     def swap_and_complete(seed):
         path = save_adapter(tmp_path / str(next(IDS)), seed)
@@ -215,7 +215,7 @@ def test_a_server_with_two_ranks_swaps_through_its_api(cluster, tmp_path, kind):
     assert answers[0] == answers[2] != answers[1] == answers[3]
 
 
-@both_routes
+@both_formats
 def test_kv_that_depends_on_another_connector_is_not_saved(cluster, tmp_path, kind):
     """The other connector is vLLM's own for benchmarks, which fills pages with a constant."""
     other = {"kv_connector": "DecodeBenchConnector", "kv_role": "kv_both"}

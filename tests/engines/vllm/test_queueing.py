@@ -1,4 +1,4 @@
-"""Queues of remote hits on both routes, compared with an engine that has no connector.
+"""Queues of remote hits in both formats, compared with an engine that has no connector.
 
 All prompts are on one host, and the engine runs on another, whose arena holds a third of them.
 """
@@ -102,7 +102,7 @@ def small_second_host(name, command):
     return [*command, f"--memory={40 << 20}"] if name == "host-1" else command
 
 
-@pytest.fixture(scope="module", params=["llama", "gemma3_text"], ids=["direct", "tier"])
+@pytest.fixture(scope="module", params=["llama", "gemma3_text"], ids=["blocks", "rows"])
 def model(request, tmp_path_factory):
     return save_family(tmp_path_factory.mktemp("model"), request.param, head_dim=128)
 
@@ -116,7 +116,7 @@ def expected(model):
 @pytest.fixture(scope="module")
 def engine(model, expected):  # noqa: ARG001  # a process has one engine at a time
     settings = LocalSettings(zones=1, hosts=2, memory_bytes=512 << 20, wrap=small_second_host)
-    options = {"cpu_bytes_to_use": 64 << 20, "break_even": False}
+    options = {"break_even": False}
     with LocalCluster(settings) as cluster:
         with start(model, cluster, options | {"host": "host-0"}) as writer:
             for prompt in (*BURST, *BATCH, URGENT, *GROWING):

@@ -8,13 +8,10 @@ import sys
 import numpy as np
 import pytest
 
-from kvorum.client import Client
 from kvorum.client.engines.shared.audit import sampler
-from kvorum.client.engines.shared.keyed import KeyedStore
-from kvorum.core.checksum import crc32c
 from tests.engines.environments import ROOT
 from tests.engines.vllm import engine as engines
-from tests.engines.vllm.engine import intercept, metric, unloaded
+from tests.engines.vllm.engine import change_block, intercept_stores, metric, unloaded
 from tests.engines.vllm.faults import erase_pages, wrong_layers
 from tests.engines.vllm.models import FAMILIES, save_family, tokens
 from tests.engines.vllm.test_audit import audits
@@ -24,11 +21,11 @@ from tests.integration.support.settling import eventually
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1_800)]
 
-both_routes = pytest.mark.parametrize("kind", ["llama", "gemma3_text"])
+both_formats = pytest.mark.parametrize("kind", ["llama", "gemma3_text"])
 SYSTEM = tokens(512, "system")
 QUESTIONS = [SYSTEM + tokens(300, f"question {at}") for at in range(3)]
-HITS = {"direct": 768, "tier": 800}
-"""Of a question. The direct route stores blocks of 128 tokens, and the tier route single pages."""
+HITS = {"blocks": 768, "rows": 800}
+"""Of a question. A block has 128 tokens, and a row one page."""
 
 
 def start(*arguments, **named):
@@ -61,22 +58,13 @@ def alone(tmp_path):
 
 
 def damage_third_block(patch, change):
-    """Change a block as if the device had computed it wrongly, so that its checksum matches."""
+    """Change the third block or pack of full attention."""
 
-    def damage(memory):
-        change(np.frombuffer(memory, np.float32))
+    def store(segment, blocks):
+        if segment.start == 0 and getattr(segment.blocks, "earlier", []) == []:
+            change_block(blocks, 2, change)
 
-    def put(values, after=None, _tokens=None):
-        if after == []:
-            for row in values[2].runs:
-                damage(row)
-
-    def store(_tokens, blocks, **_):
-        damage(blocks[2])
-        blocks._checksums[2] = crc32c(blocks[2])
-
-    intercept(patch, "store", store, Client)
-    intercept(patch, "put", put, KeyedStore)
+    intercept_stores(patch, store)
 
 
 def wait_for_removal(engine):
@@ -93,11 +81,11 @@ def assert_cached_again(engine, prompt):
         output.assert_equals(right)
         return output.cached_tokens
 
-    eventually(cached_tokens, holds=lambda count: count == HITS[engine.route])
+    eventually(cached_tokens, holds=lambda count: count == HITS[engine.format])
 
 
 @pytest.mark.smoke
-@both_routes
+@both_formats
 def test_a_wrong_block_is_removed_with_its_dependents(cluster, alone, tmp_path, monkeypatch, kind):
     with start(save_family(tmp_path, kind, seed=80), cluster, alone) as engine:
         other = tokens(812, "unrelated")
@@ -110,7 +98,7 @@ def test_a_wrong_block_is_removed_with_its_dependents(cluster, alone, tmp_path, 
         assert wrong[-1].logprobs != pytest.approx(right[-1].logprobs, abs=0.01)
         with monkeypatch.context() as patch, audits() as results:
             patch.setattr(sampler.AuditPolicy, "admit_whole", lambda *_, **__: True)
-            # vLLM's own caches have the wrong system prompt, and keep it until `generate`.
+            # vLLM's own cache has the wrong system prompt, and keeps it until `generate`.
             engine.generate_all(QUESTIONS[:1])[0].assert_equals(right[0])
         assert results == {"difference": 1}
         engine.generate_all(QUESTIONS[-1:])[0].assert_equals(right[-1])
@@ -118,10 +106,10 @@ def test_a_wrong_block_is_removed_with_its_dependents(cluster, alone, tmp_path, 
         assert (finding.first_token, finding.writer) == (256, engine.scheduler.auditor.engine)
         for prompt in QUESTIONS:
             assert_cached_again(engine, prompt)
-        assert engine.generate(other).cached_tokens == HITS[engine.route]
+        assert engine.generate(other).cached_tokens == HITS[engine.format]
 
 
-@both_routes
+@both_formats
 def test_default_audits_find_a_wrong_prefix_and_delete_it_on_all_hosts(
     fleet, options, tmp_path, kind
 ):
@@ -150,7 +138,7 @@ def test_default_audits_find_a_wrong_prefix_and_delete_it_on_all_hosts(
         assert_cached_again(engine, prompt)
 
 
-@both_routes
+@both_formats
 def test_a_stored_nan_costs_one_answer(cluster, alone, tmp_path, monkeypatch, kind):
     with start(save_family(tmp_path, kind, seed=81), cluster, alone) as engine:
         right = engine.recompute(QUESTIONS[1])
@@ -188,7 +176,7 @@ def test_a_faulty_writers_system_prompt_stays_if_it_is_right(
         cached = [output.cached_tokens for output in outputs]
         if is_right:
             assert (results, cached[0]) == ({"match": 1}, 0)
-            assert min(cached[1:]) >= HITS["direct"]
+            assert min(cached[1:]) >= HITS["blocks"]
         else:
             assert results == {"difference": 1}
             assert max(cached) <= len(SYSTEM)
@@ -197,7 +185,7 @@ def test_a_faulty_writers_system_prompt_stays_if_it_is_right(
                 output.assert_equals(engine.recompute(prompt))
 
 
-@both_routes
+@both_formats
 @pytest.mark.parametrize("fault", ["writer", "reader"])
 def test_one_faulty_engine_of_four_stops_alone(fleet, options, tmp_path, kind, fault):
     model = save_family(tmp_path, kind)
@@ -206,7 +194,7 @@ def test_one_faulty_engine_of_four_stops_alone(fleet, options, tmp_path, kind, f
     result = json.loads(output.splitlines()[-1])
     sys.stdout.write(f"a faulty {fault}: {result}\n")
     *healthy, faulty = result["engines"]
-    assert faulty["route"] == ("direct" if kind == "llama" else "tier")
+    assert faulty["format"] == ("blocks" if kind == "llama" else "rows")
     assert [engine["state"] for engine in healthy] == ["serving"] * 3
     assert result["recovery"]["wrong"] == result["after"]["wrong"] == 0
     assert result["after"]["hits"] >= 0.9

@@ -1,4 +1,4 @@
-"""`kv_transfer_params["kvorum"]` and traces in real engines, on both routes."""
+"""`kv_transfer_params["kvorum"]` and traces in real engines, in both formats."""
 
 import contextlib
 from types import SimpleNamespace
@@ -25,10 +25,12 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
 
 @contextlib.contextmanager
-def accepting(model, cluster, route="auto", **arguments):
+def accepting(model, cluster, stored_format="auto", **arguments):
     with (
         pytest.MonkeyPatch.context() as patch,
-        start(model, cluster, {"request_params": True, "route": route}, **arguments) as engine,
+        start(
+            model, cluster, {"request_params": True, "format": stored_format}, **arguments
+        ) as engine,
         prompts.PromptStore(cluster.endpoints, timeout_s=20) as store,
     ):
         patch.setattr(request_pins, "_STORED_WAIT_S", 600.0)
@@ -141,25 +143,25 @@ def test_pins_are_ignored_by_default(cluster, tmp_path):
         assert not any(stat.pinned for stat in engine.client.stat(tokens(300, "off")))
 
 
-@pytest.mark.parametrize("route", ["direct", "tier"])
-def test_a_prompt_with_an_adapter_is_pinned(cluster, tmp_path, route):
+@pytest.mark.parametrize("stored_format", ["blocks", "rows"])
+def test_a_prompt_with_an_adapter_is_pinned(cluster, tmp_path, stored_format):
     model = save_family(tmp_path / "model", "llama", seed=34)
-    with accepting(model, cluster, route, enable_lora=True, dtype="bfloat16") as engine:
+    with accepting(model, cluster, stored_format, enable_lora=True, dtype="bfloat16") as engine:
         lora = LoRARequest("sql", 1, save_adapter(tmp_path / "adapter", 0))
         send(engine, tokens(300, "lora"), {"name": "a"}, lora)
         assert len(pinned_keys(engine)) == 2
 
 
-@pytest.mark.parametrize("route", ["direct", "tier"])
-def test_a_prompt_with_media_is_pinned(cluster, listener, route):
+@pytest.mark.parametrize("stored_format", ["blocks", "rows"])
+def test_a_prompt_with_media_is_pinned(cluster, listener, stored_format):
     model, prompt = listener
-    with accepting(model, cluster, route, skip_tokenizer_init=False) as engine:
+    with accepting(model, cluster, stored_format, skip_tokenizer_init=False) as engine:
         send(engine, [300, *prompt], {"name": "a"}, **audio(3))
         assert len(pinned_keys(engine)) == 3
 
 
 @pytest.mark.parametrize("family", ["llama", "gemma3_text"])
-def test_caps_have_the_same_effect_on_both_routes(cluster, tmp_path, family):
+def test_caps_have_the_same_effect_in_both_formats(cluster, tmp_path, family):
     model = save_family(tmp_path, family, seed=35)
     with start(model, cluster, **FAMILIES[family].arguments) as engine:
         prompt = tokens(900, "caps")
@@ -179,34 +181,38 @@ def test_caps_have_the_same_effect_on_both_routes(cluster, tmp_path, family):
         assert cached_tokens() == 896
 
 
-@pytest.mark.parametrize(("family", "route"), [("llama", "direct"), ("gemma3_text", "tier")])
-def test_a_user_and_a_salt_are_erased_without_any_option(cluster, tmp_path, family, route):
+@pytest.mark.parametrize(
+    ("family", "stored_format"), [("llama", "blocks"), ("gemma3_text", "rows")]
+)
+def test_a_user_and_a_salt_are_erased_without_any_option(cluster, tmp_path, family, stored_format):
     model, system = save_family(tmp_path, family, seed=36), tokens(256, "system")
     ann, bob = (system + tokens(300, user) for user in ("ann", "bob"))
     with (
-        start(model, cluster, {"route": route}, **FAMILIES[family].arguments) as engine,
+        start(model, cluster, {"format": stored_format}, **FAMILIES[family].arguments) as engine,
         prompts.PromptStore(cluster.endpoints, timeout_s=20) as store,
     ):
 
         def cached(prompt, **fields):
             return send(engine, prompt, {"save": False}, **fields).num_cached_tokens
 
-        send(engine, ann, {"user": f"ann-{route}", "shared_tokens": 256})
-        send(engine, bob, {"user": f"bob-{route}"})
-        send(engine, bob, {}, cache_salt=route)
-        assert [cached(ann), cached(bob), cached(bob, cache_salt=route)] == [512] * 3
-        assert prompts.delete_user(store, f"ann-{route}") > 0
-        assert prompts.delete_salt(store, route) > 0
-        assert [cached(ann), cached(bob), cached(bob, cache_salt=route)] == [256, 512, 0]
+        send(engine, ann, {"user": f"ann-{stored_format}", "shared_tokens": 256})
+        send(engine, bob, {"user": f"bob-{stored_format}"})
+        send(engine, bob, {}, cache_salt=stored_format)
+        assert [cached(ann), cached(bob), cached(bob, cache_salt=stored_format)] == [512] * 3
+        assert prompts.delete_user(store, f"ann-{stored_format}") > 0
+        assert prompts.delete_salt(store, stored_format) > 0
+        assert [cached(ann), cached(bob), cached(bob, cache_salt=stored_format)] == [256, 512, 0]
 
 
-@pytest.mark.parametrize(("family", "route"), [("llama", "direct"), ("gemma3_text", "tier")])
+@pytest.mark.parametrize(
+    ("family", "stored_format"), [("llama", "blocks"), ("gemma3_text", "rows")]
+)
 def test_an_erased_system_prompt_is_stored_again_from_vllms_own_cache(
-    cluster, tmp_path, family, route
+    cluster, tmp_path, family, stored_format
 ):
     model, system = save_family(tmp_path, family, seed=37), tokens(256, "system")
     with (
-        start(model, cluster, {"route": route}, **FAMILIES[family].arguments) as engine,
+        start(model, cluster, {"format": stored_format}, **FAMILIES[family].arguments) as engine,
         prompts.PromptStore(cluster.endpoints, timeout_s=20) as store,
     ):
 
@@ -214,13 +220,13 @@ def test_an_erased_system_prompt_is_stored_again_from_vllms_own_cache(
             return system + tokens(300, user)
 
         def send_warm(user):
-            params = {"kvorum": {"user": f"{user}-{route}"}}
+            params = {"kvorum": {"user": f"{user}-{stored_format}"}}
             engine.submit(chat(user), extra_args={"kv_transfer_params": params})
             engine.settle()
 
         send_warm("ann")
         send_warm("bob")
-        assert prompts.delete_user(store, f"ann-{route}") > 0
+        assert prompts.delete_user(store, f"ann-{stored_format}") > 0
         request = {"prompt_token_ids": chat("carl")}
         (output,) = engine.llm.generate(request, sampling(), use_tqdm=False)
         engine.settle()

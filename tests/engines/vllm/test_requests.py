@@ -9,9 +9,9 @@ import pytest
 from vllm.distributed.kv_transfer import get_kv_transfer_group
 
 from kvorum.client.engines.vllm import scheduler
-from kvorum.client.engines.vllm.messages.transfers import Save
+from kvorum.client.engines.vllm.messages.transfers import PromptBlocks, Save, Segment
 from kvorum.client.engines.vllm.planning import lookups
-from kvorum.client.engines.vllm.transfer.buffers import HostBuffer
+from kvorum.client.engines.vllm.transfer.buffers import _Gather
 from kvorum.client.ops.calls import writing_as
 from kvorum.core.errors import OverloadedError
 from kvorum.wire.connections.connection import Connection
@@ -60,12 +60,10 @@ def test_a_prompt_is_restored_in_whole_blocks(engine, length, cached):
 
 def test_a_save_copies_its_pages_only_to_the_staging_area(engine, monkeypatch):
     staged, buffered = [], []
-    intercept(
-        monkeypatch, "_gather_to_stage", lambda table, *_: staged.extend(table.flat), HostBuffer
-    )
-    intercept(monkeypatch, "_gather_all", lambda table, *_: buffered.extend(table.flat), HostBuffer)
+    intercept(monkeypatch, "to_stage", lambda positions, *_: staged.extend(positions), _Gather)
+    intercept(monkeypatch, "to_buffer", lambda: buffered.append(True), _Gather)
     engine.assert_restores(tokens(700, "staged"), 640)
-    assert (len(staged), buffered) == (640 // 32, [])
+    assert (len(staged), buffered) == (640 // 128, [])
 
 
 def test_a_save_continues_in_small_windows_when_it_loses_its_staging_area(engine, monkeypatch):
@@ -77,11 +75,12 @@ def test_a_save_continues_in_small_windows_when_it_loses_its_staging_area(engine
     monkeypatch.setattr(saver, "_is_staged", True)
     monkeypatch.setattr(Connection, "open_stage", refuse)
     intercept(monkeypatch, "store", lambda _, blocks, **__: windows.append(len(blocks)))
-    save = Save(-2, np.array(tokens(640, "unstaged"), np.uint32), None, 0, [*range(1, 21)], 60.0)
+    prompt = np.array(tokens(640, "unstaged"), np.uint32)
+    save = Save(-2, [Segment(0, 4, [*range(1, 21)], PromptBlocks(prompt, None, 0))], 60.0)
     buffer = saver._context.new_buffer()
     assert saver._save_or_audit(save, buffer, None, time.monotonic() + 60).is_stored
     assert windows == [5, 2, 2, 1]
-    assert engine.client.lookup(save.tokens, budget_s=30).tokens == 640
+    assert engine.client.lookup(prompt, budget_s=30).tokens == 640
 
 
 def test_loaded_tokens_are_priced_by_their_position_in_the_request(engine):

@@ -78,7 +78,7 @@ class Sequence:
         version, prompt = self.random.randrange(VERSIONS), self.random.randrange(len(self.prompts))
         earlier = self.adapters[0]
         self.write(version, earlier.lora_path)
-        assert self.api.reset_prefix_cache()  # which keeps the host cache
+        assert self.api.reset_prefix_cache()
         faults.erase_pages(self.engine)
         adapter = LoRARequest(earlier.lora_name, next(ADAPTER_IDS), earlier.lora_path)
         (result,) = answers(self.engine.llm, [self.prompts[prompt]], adapter)

@@ -4,9 +4,9 @@ import threading
 
 import pytest
 
-from kvorum.client import Client, KeyExtras
-from kvorum.client.engines.shared.keyed import KeyedStore
-from tests.engines.vllm.engine import intercept, metric, sampling, save_model, start, tokens
+from kvorum.client import KeyExtras
+from kvorum.client.engines.vllm import scheduler
+from tests.engines.vllm.engine import intercept_stores, metric, sampling, save_model, start, tokens
 
 pytestmark = pytest.mark.slow
 
@@ -33,17 +33,18 @@ class Link:
             self._changed.notify_all()
 
 
-@pytest.mark.parametrize("route", ["direct", "tier"])
-def test_the_link_is_spent_on_whole_prompts(cluster, tmp_path, monkeypatch, route):
-    for module in ("direct.scheduler", "tier.scheduler"):
-        monkeypatch.setattr(f"kvorum.client.engines.vllm.{module}._HELD_SHARE_MAX", 0.25)
-    link, prompts = Link(), [tokens(BLOCKS * 128 + 1, f"{route} {at}") for at in range(PROMPTS)]
+@pytest.mark.parametrize("stored_format", ["blocks", "rows"])
+def test_the_link_is_spent_on_whole_prompts(cluster, tmp_path, monkeypatch, stored_format):
+    monkeypatch.setattr(scheduler, "_HELD_SHARE_MAX", 0.25)
+    link, prompts = (
+        Link(),
+        [tokens(BLOCKS * 128 + 1, f"{stored_format} {at}") for at in range(PROMPTS)],
+    )
     model = save_model(tmp_path, seed=40)
     # Each prompt takes three steps, and so three saves.
     options = {"kv_cache_memory_bytes": 8 << 20, "max_num_batched_tokens": 512}
-    with start(model, cluster, {"route": route}, **options) as engine:
-        intercept(monkeypatch, "store", lambda _, blocks, **__: link.carry(len(blocks)), Client)
-        intercept(monkeypatch, "put", lambda values, *_: link.carry(len(values)), KeyedStore)
+    with start(model, cluster, {"format": stored_format}, **options) as engine:
+        intercept_stores(monkeypatch, lambda _, blocks: link.carry(len(blocks)))
         unsaved = metric("kvorum_client_unsaved_tokens_total")
         for prompt in prompts:
             engine.llm.generate({"prompt_token_ids": prompt}, sampling(1), use_tqdm=False)

@@ -15,14 +15,16 @@ def cluster():
         yield running
 
 
-@pytest.mark.parametrize(("family", "route"), [("llama", "direct"), ("gemma3_text", "tier")])
-def test_hits_and_outputs_survive_a_killed_zone(cluster, tmp_path, family, route):
+@pytest.mark.parametrize(
+    ("family", "stored_format"), [("llama", "blocks"), ("gemma3_text", "rows")]
+)
+def test_hits_and_outputs_survive_a_killed_zone(cluster, tmp_path, family, stored_format):
     model = save_family(tmp_path, family)
     before, during = tokens(700, "before"), tokens(700, "during")
     options = {"endpoints": cluster.endpoints, "tier": "strong", "zone": "a", "host": "host-0"}
     with start(model, cluster, options) as engine:
         meta = engine.client.core.operations.meta
-        assert (engine.route, meta.strong, meta.home) == (route, True, None)
+        assert (engine.format, meta.strong, meta.home) == (stored_format, True, None)
         cold = engine.generate(before)
         warm = engine.generate(before)
         assert (cold.cached_tokens, warm.cached_tokens) == (0, 640)

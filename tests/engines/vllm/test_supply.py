@@ -6,7 +6,6 @@ from collections import Counter
 import pytest
 
 from kvorum.cli import LocalCluster, LocalSettings
-from kvorum.client.engines.shared.keyed import KeyedStore
 from kvorum.client.engines.vllm.waiting.prefetch import Prefetcher
 from tests.engines.vllm.engine import intercept, start
 from tests.engines.vllm.models import save_family, tokens
@@ -45,7 +44,7 @@ def assert_each_source_once(cluster, capsys, engine):
     assert [account[name] for name in ("remote", "memory", "disk", "unreachable")] == [HIT] * 4
 
 
-@pytest.mark.parametrize("kind", ["llama", "gemma3_text"], ids=["direct", "tier"])
+@pytest.mark.parametrize("kind", ["llama", "gemma3_text"], ids=["blocks", "rows"])
 def test_only_loaded_tokens_count_and_vllm_names_their_source(
     cluster, tmp_path, monkeypatch, capsys, kind
 ):
@@ -83,10 +82,6 @@ def test_only_loaded_tokens_count_and_vllm_names_their_source(
         assert check(moved, {}, forget=False)["device"] >= HIT
         eventually(lambda: engine.client.stats.found_blocks > found_blocks, "its lookup was a hit")
 
-        if engine.route == "tier":
-            assert engine.llm.reset_prefix_cache()
-            assert check(moved, {}, forget=False)["host"] >= HIT  # vLLM's own host cache
-
         check(cold, {})
         push_to_disk(cluster, capsys, engine.client.namespace, "host-1")
         check_hit(cold, "disk_tokens")
@@ -99,7 +94,7 @@ def test_only_loaded_tokens_count_and_vllm_names_their_source(
                 fetches.append(True)
                 cluster.kill("host-0")
 
-        for owner, method in ((Prefetcher, "start"), (None, "load"), (KeyedStore, "get")):
+        for owner, method in ((Prefetcher, "start"), (None, "load")):
             intercept(monkeypatch, method, lose_holder, owner)
         assert check(lost, {})["local_compute"] == PROMPT
         assert fetches

@@ -36,7 +36,8 @@ def totals(ports, name):
     ],
 )
 def test_an_engine_on_other_hosts_restores_a_prompt(cluster, tmp_path, kind, flags):
-    model, route, ports = save_family(tmp_path, kind), FAMILIES[kind].route, free_ports(3)
+    model, ports = save_family(tmp_path, kind), free_ports(3)
+    stored_format = FAMILIES[kind].format
     config = kvorum_config(endpoints=cluster.endpoints[0], metrics_port=ports[0])
     kept, lost = tokens(LENGTH, "kept"), tokens(LENGTH, "lost")
 
@@ -44,7 +45,7 @@ def test_an_engine_on_other_hosts_restores_a_prompt(cluster, tmp_path, kind, fla
         cold = [writer.generate(kept), writer.generate(lost)]
         writer.post("/reset_prefix_cache?reset_external=true", {}, str)  # waits for the saves
         scheduler_bytes, *rank_bytes = totals(ports, "stored_bytes")
-        assert f"route={route}" in writer.log
+        assert f"format={stored_format}" in writer.log
     assert scheduler_bytes == 0
     assert rank_bytes[0] == rank_bytes[1] > 0
 
@@ -56,5 +57,8 @@ def test_an_engine_on_other_hosts_restores_a_prompt(cluster, tmp_path, kind, fla
         after_loss = reader.generate(lost)
     assert warm.equals(cold[0])
     assert after_loss.equals(cold[1])
-    # The direct route keeps all parts of a block on the node of the engine's first host.
-    assert (warm.cached_tokens, after_loss.cached_tokens) == (640, 640 if route == "direct" else 0)
+    # All parts of a block are on the node of the engine's first host.
+    assert (warm.cached_tokens, after_loss.cached_tokens) == (
+        640,
+        640 if stored_format == "blocks" else 0,
+    )

@@ -28,7 +28,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
 EARLIER, LATER = tokens(300, "earlier"), tokens(300, "later")
 HIT = 256
-direct_only = pytest.mark.parametrize("kind", ["llama"])
+llama_only = pytest.mark.parametrize("kind", ["llama"])
 
 
 @pytest.fixture(params=["llama", "gemma3_text"])
@@ -154,7 +154,7 @@ def test_a_model_with_changed_code_shares_nothing_until_that_is_undone(cluster, 
         assert "a forward hook from tests in model.embed_tokens" in caplog.text
 
 
-@direct_only
+@llama_only
 def test_a_patch_before_the_start_shares_nothing(cluster, old, monkeypatch):
     with start(old, cluster) as engine:
         engine.generate(EARLIER)
@@ -206,7 +206,7 @@ def test_without_a_prefix_cache_no_reset_is_needed(cluster, old, new):
         assert [output.cached_tokens for output in outputs] == [0, HIT]
 
 
-@direct_only
+@llama_only
 def test_a_reset_waits_for_the_saves_that_hold_pages(cluster, old, new, monkeypatch):
     may_store = threading.Event()
     intercept(monkeypatch, "store", lambda *_, **__: may_store.wait(), Client)
@@ -220,7 +220,7 @@ def test_a_reset_waits_for_the_saves_that_hold_pages(cluster, old, new, monkeypa
         assert cached(engine, EARLIER) == HIT
 
 
-@direct_only
+@llama_only
 def test_a_fixed_namespace_has_separate_keys_for_other_weights(cluster, old, new):
     with start(old, cluster, {"namespace": "fixed-weights"}) as engine:
         for expected in (0, HIT):
@@ -229,7 +229,7 @@ def test_a_fixed_namespace_has_separate_keys_for_other_weights(cluster, old, new
                 assert (cached(engine, EARLIER), namespace(engine)) == (expected, "fixed-weights")
 
 
-@direct_only
+@llama_only
 def test_a_training_loop_creates_a_limited_number_of_namespaces(cluster, kind, old, monkeypatch):
     monkeypatch.setattr(weight_updates, "_CHECKPOINTS_MAX", 2)
     with start(old, cluster) as engine:
@@ -241,7 +241,7 @@ def test_a_training_loop_creates_a_limited_number_of_namespaces(cluster, kind, o
         assert len(namespaces) == 3
 
 
-@direct_only
+@llama_only
 @pytest.mark.parametrize("is_readable", [True, False])
 def test_weights_that_cannot_be_verified_are_private(cluster, old, monkeypatch, is_readable):
     monkeypatch.setattr(loaded_weights, "_shows_matrix", lambda _: False if is_readable else 1 / 0)
@@ -249,7 +249,7 @@ def test_weights_that_cannot_be_verified_are_private(cluster, old, monkeypatch, 
         assert [cached(engine, EARLIER) for _ in range(2)] == [0, 0]
 
 
-@direct_only
+@llama_only
 def test_a_namespace_that_cannot_be_opened_is_a_bypass(cluster, old, new, monkeypatch, caplog):
     def refuse(*_):
         raise QuotaError("too many namespaces")
@@ -264,7 +264,7 @@ def test_a_namespace_that_cannot_be_opened_is_a_bypass(cluster, old, new, monkey
         assert [cached(engine, EARLIER) for _ in range(2)] == [0, HIT]
 
 
-@direct_only
+@llama_only
 def test_files_that_change_during_the_start_do_not_identify_the_weights(cluster, old, new):
     def overwrite(*_):
         shutil.copy(new / "model.safetensors", old / "next")

@@ -1,6 +1,6 @@
 """Runs `drive` and `parallel` on each release of vLLM on PyPI, from the oldest supported one.
 
-Two real engines of the release in `newer_release` then share the KV of a model on each route.
+Two real engines of the release in `newer_release` then share the KV of a model in each format.
 
 `python -m tests.engines.vllm.wheels` runs in vLLM's environment, and prints a JSON list as its last
 line. PyPI's builds need a GPU, so only their Python files are used, with this environment's torch.
@@ -91,7 +91,7 @@ def drive_ranks(version, *, is_small):
 
 
 def restore_across_engines(directory, endpoint):
-    """Return the result for each route. The reader's process starts after the writer's ends."""
+    """Return the result for each format. The reader's process starts after the writer's ends."""
     version, kinds = newer_release.VERSION, ("llama", "gemma3_text")
     models = [save_family(directory / kind, kind, seed=1) for kind in kinds]
     writers, readers = (
@@ -115,13 +115,13 @@ def compare_engines(kind, writer, reader):
     return {
         "version": reader["version"],
         "model": kind,
-        "route": reader["route"],
+        "format": reader["format"],
         "cached_tokens": hit["cached_tokens"],
         "sources": reader["sources"],
         "logprobs_equal": is_equal,
         "passed": is_equal
         and reader["sources"] == {"host": stored}
-        and (reader["version"], reader["route"]) == (newer_release.VERSION, FAMILIES[kind].route)
+        and (reader["version"], reader["format"]) == (newer_release.VERSION, FAMILIES[kind].format)
         and [output["cached_tokens"] for output in (hit, *prefills)] == [stored, 0, 0],
     }
 

@@ -1,20 +1,26 @@
-"""The tier route in real engines: sliding windows and recurrent state."""
+"""Rows in real engines: sliding windows and recurrent state."""
 
 import threading
 from collections import Counter
-from pathlib import Path
 
 import pytest
 
 from kvorum.client import KeyExtras
-from kvorum.client.engines.shared import keyed
 from kvorum.client.engines.shared.keyed import KeyedStore
-from kvorum.client.engines.vllm.formats import choice as routes
-from kvorum.client.engines.vllm.formats.row_store import Row
+from kvorum.client.engines.vllm.formats.row_names import Row, part_names
+from kvorum.client.engines.vllm.formats.rows import RowFormat
 from kvorum.client.engines.vllm.planning.deletions import Deletions
-from kvorum.client.engines.vllm.tier import scheduler
-from kvorum.core.errors import InvalidArgumentError
-from tests.engines.vllm.engine import FixedFetchTime, intercept, metric, sampling, start, unloaded
+from kvorum.client.engines.vllm.worker import stored
+from kvorum.client.lowlevel.opaque import OpaqueBlock, OpaqueOps
+from tests.engines.vllm.engine import (
+    FixedFetchTime,
+    intercept,
+    intercept_stores,
+    metric,
+    sampling,
+    start,
+    unloaded,
+)
 from tests.engines.vllm.models import FAMILIES, save_family, save_model, tokens
 from tests.integration.support.settling import eventually
 
@@ -24,12 +30,12 @@ TWO_RANKS = {"tensor_parallel_size": 2, "distributed_executor_backend": "mp"}
 
 
 def stored_rows(engine, prompt):
-    return engine.scheduler._rows.find(prompt, KeyExtras())
+    return engine.scheduler.finder.find(prompt, KeyExtras())
 
 
 def delete_row(engine, prompt, row):
     name = stored_rows(engine, prompt).names[row.group][row.number]
-    assert engine.scheduler._rows.store.delete([name])
+    assert OpaqueOps(engine.client).delete(part_names([name], 0))
 
 
 def evict_all(engine, monkeypatch):
@@ -37,11 +43,11 @@ def evict_all(engine, monkeypatch):
     auditor = engine.scheduler.auditor
     monkeypatch.setattr(type(auditor), "resets", auditor.resets)
     monkeypatch.setattr(Deletions, "check_reuse", lambda *_: None)
-    engine.scheduler._rows.store.clear()
+    KeyedStore(engine.scheduler.options, engine.client.fingerprint, 128, engine.client).clear()
 
 
 def attention_group(engine):
-    return next(at for at, group in engine.scheduler._rows.groups.items() if not group.is_sparse)
+    return engine.scheduler.finder.store.grid.full[0]
 
 
 class TestFamilies:
@@ -52,7 +58,7 @@ class TestFamilies:
         family = FAMILIES[request.param]
         model = save_family(tmp_path_factory.mktemp("model"), request.param)
         with start(model, cluster, **family.arguments) as running:
-            assert running.route == "tier"
+            assert running.format == "rows"
             running.block_tokens = family.block_tokens
             yield running
 
@@ -63,9 +69,13 @@ class TestFamilies:
         assert metric("kvorum_client_cached_tokens_total") - before == cached
 
     def test_a_zeroed_state_changes_the_output(self, engine):
-        prompt, rows = tokens(700, "zeroed"), engine.scheduler._rows
+        prompt = tokens(700, "zeroed")
         cold, found = engine.generate(prompt), stored_rows(engine, prompt)
-        assert rows.put(found.names, dict.fromkeys(found.sparse, memoryview(bytes(rows.row_bytes))))
+        for row, (block,) in found.sparse.items():
+            (name,), size = part_names([found.names[row.group][row.number]], 0), block.size_bytes
+            assert OpaqueOps(engine.client).store(
+                [OpaqueBlock(name, [memoryview(bytes(size))], size)], 0
+            )
         warm = engine.generate(prompt)
         assert warm.cached_tokens > 0
         assert warm.logprobs != pytest.approx(cold.logprobs, abs=2e-3)
@@ -103,9 +113,7 @@ class TestFamilies:
             else Row(attention_group(engine), 1)
         )
         with monkeypatch.context() as patch:
-            intercept(
-                patch, "load", lambda _: delete_row(engine, prompt, row), type(engine.scheduler)
-            )
+            intercept(patch, "plan_load", lambda *_: delete_row(engine, prompt, row), RowFormat)
             before = engine.billed()
             output = engine.generate(prompt)
         assert (output.token_ids, output.cached_tokens) == (cold.token_ids, 0)
@@ -115,8 +123,7 @@ class TestFamilies:
     def test_a_batch_is_stored_although_the_engine_stops_stepping(self, engine):
         prompt = tokens(600, "offline")
         engine.llm.generate({"prompt_token_ids": prompt}, sampling(1), use_tqdm=False)
-        engine.scheduler.drain()
-        assert stored_rows(engine, prompt).restorable(599) == 512
+        eventually(lambda: stored_rows(engine, prompt).restorable(599) == 512, "the saves")
         engine.settle()
 
 
@@ -129,12 +136,10 @@ class TestRequests:
         model = save_family(tmp_path_factory.mktemp("model"), "gemma3_text", seed=1)
         arguments = {"block_size": 32, "max_num_batched_tokens": 200, "max_num_seqs": 32}
         with (
-            pytest.MonkeyPatch.context() as patch,
             start(
                 model, cluster, asynchronous=True, num_gpu_blocks_override=128, **arguments
             ) as running,
         ):
-            patch.setattr(keyed, "PIECE_BYTES", 20_000)  # a row has 32 KiB
             yield running
 
     @pytest.mark.parametrize(("length", "cached"), [(20, 0), (128, 96), (129, 128), (1200, 1184)])
@@ -144,11 +149,10 @@ class TestRequests:
     def test_rows_are_stored_once_in_packs_although_steps_end_inside_them(
         self, engine, monkeypatch
     ):
-        prompt, stored = tokens(1100, "packs"), []
-        intercept(monkeypatch, "put", lambda values, *_: stored.extend(values), KeyedStore)
-        engine.generate(prompt)
-        assert Counter(len(value.runs) for value in stored) == {4: 8, 1: 2 + 4}
-        assert engine.scheduler._host.available() == engine.scheduler._host.slots
+        sizes = []
+        intercept_stores(monkeypatch, lambda x, blocks: sizes.extend([x.block_pages] * len(blocks)))
+        engine.generate(tokens(1100, "packs"))
+        assert Counter(sizes) == {4: 8, 1: 2 + 4}
 
     def test_the_next_turn_completes_the_last_pack(self, engine):
         prompt = tokens(900, "next turn")
@@ -166,26 +170,8 @@ class TestRequests:
         assert (warm.cached_tokens, stored_rows(engine, prompt).tokens) == (480, 512)
         warm.assert_equals(cold)
 
-    def test_rows_of_release_0_5_hit_and_are_packed_without_a_writer(self, engine, monkeypatch):
-        prompt, rows, group = tokens(700, "0.5.0"), engine.scheduler._rows, attention_group(engine)
-        with monkeypatch.context() as patch:
-            patch.setitem(rows.pack_rows, group, 1)
-            cold = engine.generate(prompt)
-        found = stored_rows(engine, prompt)
-        assert (found.packed(group), found.tokens) == (0, 672)
-        for _ in ("single rows", "packs"):
-            warm = engine.generate(prompt)
-            assert warm.cached_tokens == 672
-            warm.assert_equals(cold)
-        found = stored_rows(engine, prompt)
-        assert found.packed(group) == 20
-        writers = engine.scheduler.finder.list_blocks(found, 0).writers_of(
-            [found.first_block(Row(group, 0))]
-        )
-        assert writers != [engine.scheduler.auditor.engine]
-
     def test_a_removal_deletes_the_single_rows_behind_a_pack(self, engine):
-        prompt, rows = tokens(900, "hidden rows"), engine.scheduler._rows
+        prompt, rows = tokens(900, "hidden rows"), engine.scheduler.finder
         engine.generate(prompt[:330])
         engine.generate(prompt)
         found = stored_rows(engine, prompt)
@@ -206,74 +192,33 @@ class TestRequests:
             engine.generate_all([system + tokens(300, f"warm user {at}")])
         assert engine.generate(system + tokens(300, "cold user")).cached_tokens == 576
 
-    def test_an_aborted_prefill_releases_its_unfinished_pack(self, engine):
-        request_id = engine.submit(tokens(1200, "aborted prefill"))
-        engine.step_until(lambda: engine.scheduler._packer._held)
+    def test_an_aborted_prefill_stores_only_its_whole_packs(self, engine):
+        prompt = tokens(1200, "aborted prefill")
+        request_id = engine.submit(prompt)
+        engine.step_until(lambda: engine.scheduler._saves)
         engine.llm.llm_engine.abort_request([request_id], internal=True)
         engine.settle()
-        assert engine.scheduler._host.available() == engine.scheduler._host.slots
-
-    def test_a_killed_engine_leaves_no_shared_memory(self, engine):
-        engine_id = engine.core.vllm_config.kv_transfer_config.engine_id
-        assert engine_id in Path("/proc/self/maps").read_text()
-        assert not list(Path(routes.SHARED_MEMORY).glob(f"*{engine_id}*"))
-
-    def test_a_hit_in_the_host_cache_is_not_billed(self, engine):
-        prompt = tokens(500, "host")
-        engine.generate(prompt)
-        assert engine.llm.reset_prefix_cache()
-        before = engine.billed()
-        assert engine.generate_all([prompt])[0].cached_tokens == 480
-        assert not any(engine.billed() - before)
-
-    @pytest.mark.parametrize("new_tokens", [0, 100])
-    def test_a_hit_in_the_host_cache_runs_before_its_lookup_ends_and_is_still_saved(
-        self, engine, monkeypatch, new_tokens
-    ):
-        prompt, gate = tokens(500 + new_tokens, f"slow lookup {new_tokens}"), threading.Event()
-        engine.generate(prompt[:500])
-        assert engine.llm.reset_prefix_cache()
-        if new_tokens:
-            monkeypatch.setattr(scheduler, "_LONGER_HIT_WAIT_S", 0.0)
-        intercept(monkeypatch, "locate_prefix", lambda *_: gate.wait(120), KeyedStore)
-        before = metric("kvorum_client_unsaved_tokens_total")
-        (result,) = engine.llm.generate({"prompt_token_ids": prompt}, sampling(6), use_tqdm=False)
-        assert result.num_cached_tokens == 480
-        assert any(running.offered for running in engine.scheduler._jobs)
-        gate.set()
-        engine.settle()
-        assert metric("kvorum_client_unsaved_tokens_total") == before
-        assert not engine.scheduler._ended
-        assert not engine.scheduler._admitted
-        restored = engine.generate(prompt)
-        assert restored.cached_tokens == len(prompt) // 32 * 32
-        assert restored.token_ids == list(result.outputs[0].token_ids)
-
-    def test_rows_that_wait_for_a_lookup_are_not_saved_after_a_removal(self, engine, monkeypatch):
-        prompt, gate = tokens(700, "removed meanwhile"), threading.Event()
-        engine.generate(prompt[:500])
-        assert engine.llm.reset_prefix_cache()
-        monkeypatch.setattr(scheduler, "_LONGER_HIT_WAIT_S", 0.0)
-        intercept(monkeypatch, "locate_prefix", lambda *_: gate.wait(120), KeyedStore)
-        engine.llm.generate({"prompt_token_ids": prompt}, sampling(6), use_tqdm=False)
-        assert any(running.offered for running in engine.scheduler._jobs)
-        engine.scheduler.provenance.origins.invalidate_all()
-        gate.set()
-        engine.settle()
-        assert engine.generate(prompt).cached_tokens == 480
+        found = stored_rows(engine, prompt)
+        assert found.tokens == 32 * found.packed(attention_group(engine)) < 1152
+        engine.generate(prompt).assert_equals(engine.recompute(prompt))
 
     def test_a_batch_moves_its_common_prefix_once(self, engine, monkeypatch):
         prompts = [tokens(512, "batch") + tokens(10, f"batch {at}") for at in range(8)]
-        stored, fetched = [], []
-        intercept(monkeypatch, "put", lambda values, *_: stored.extend(values), KeyedStore)
-        intercept(monkeypatch, "get", lambda values, *_: fetched.extend(values), KeyedStore)
+        saved, loaded = [], []
+        intercept_stores(monkeypatch, lambda segment, _: saved.extend(segment.blocks.names))
+        intercept(
+            monkeypatch,
+            "locate",
+            lambda wanted: loaded.extend(x for own in wanted for x in own.segment.blocks.names),
+            stored,
+        )
         cold = engine.generate_all(prompts)
         engine.forget()
         for warm, expected in zip(engine.generate_all(prompts), cold, strict=True):
             assert warm.cached_tokens == 512
             warm.assert_equals(expected)
-        assert len(fetched) == 512 // 128 + 128 // 32  # the packs, and the rows of one window
-        assert sorted(value.key for value in stored) == sorted(value.key for value in fetched)
+        assert len(loaded) == 512 // 128 + 128 // 32  # the packs, and the rows of one window
+        assert sorted(saved) == sorted(loaded)
 
     def test_preempted_requests_resume(self, engine, monkeypatch):
         prompts, preempted = [tokens(400, f"preempt {at}") for at in range(6)], []
@@ -289,42 +234,42 @@ class TestRequests:
             restored = engine.generate(prompt)
             assert (restored.cached_tokens, restored.token_ids) == (384, output.token_ids[:6])
 
-    @pytest.mark.parametrize("method", ["locate_prefix", "get"])
-    def test_a_waiting_request_can_be_aborted(self, engine, monkeypatch, method):
+    @pytest.mark.parametrize(
+        ("owner", "method"), [(RowFormat, "find"), (stored, "locate"), (None, "load")]
+    )
+    def test_a_waiting_request_can_be_aborted(self, engine, monkeypatch, owner, method):
         prompt, entered, gate = tokens(600, f"abort {method}"), threading.Event(), threading.Event()
         engine.generate(prompt)
         engine.forget()
-        intercept(monkeypatch, method, lambda *_: (entered.set(), gate.wait(60)), KeyedStore)
+        intercept(monkeypatch, method, lambda *_: (entered.set(), gate.wait(60)), owner)
         request_id = engine.submit(prompt)
         engine.step_until(entered.is_set)
         engine.llm.llm_engine.abort_request([request_id], internal=True)
         engine.llm.llm_engine.step()
         gate.set()
         engine.settle()
-        assert not engine.scheduler._loaded
+        assert not engine.scheduler._loads
 
-    @pytest.mark.parametrize("method", ["locate_prefix", "get", "put"])
-    def test_an_unexpected_error_fails_no_request(self, engine, monkeypatch, method):
+    @pytest.mark.parametrize(
+        ("owner", "method"),
+        [(RowFormat, "find"), (stored, "locate"), (None, "load"), (stored, "store")],
+    )
+    def test_an_unexpected_error_fails_no_request(self, engine, monkeypatch, owner, method):
         prompt = tokens(400, f"error {method}")
-        cold = engine.recompute(prompt) if method == "put" else engine.generate(prompt)
-        intercept(monkeypatch, method, lambda *_: 1 / 0, KeyedStore)
+        cold = engine.recompute(prompt) if method == "store" else engine.generate(prompt)
+        intercept(monkeypatch, method, lambda *_: 1 / 0, owner)
         engine.generate(prompt).assert_equals(cold)
 
-    def test_a_skipped_prompt_is_counted_and_saved_by_a_later_request(self, engine, monkeypatch):
-        gate, prompts = threading.Event(), [tokens(650, f"admission {at}") for at in range(2)]
+    def test_a_dropped_save_is_counted_and_made_by_a_later_request(self, engine, monkeypatch):
+        prompt = tokens(650, "dropped")
         with monkeypatch.context() as patch:
-            for share in ("_HELD_SHARE_MAX", "HIT_SHARE"):
-                patch.setattr(scheduler, share, 30 / engine.scheduler._host.slots)
-            intercept(patch, "put", lambda *_: gate.wait(60), KeyedStore)
+            patch.setattr(stored, "store", lambda *_: False)
             before = metric("kvorum_client_unsaved_tokens_total")
-            for prompt in prompts:
-                engine.llm.generate({"prompt_token_ids": prompt}, sampling(1), use_tqdm=False)
-            gate.set()
-            engine.settle()
+            engine.generate(prompt)
         assert metric("kvorum_client_unsaved_tokens_total") - before == 640
-        assert [stored_rows(engine, prompt).restorable(649) for prompt in prompts] == [640, 0]
-        assert engine.generate_all([prompts[1]])[0].cached_tokens == 640  # in vLLM's own cache
-        assert stored_rows(engine, prompts[1]).restorable(649) == 640
+        assert stored_rows(engine, prompt).restorable(649) == 0
+        assert engine.generate_all([prompt])[0].cached_tokens == 640  # in vLLM's own cache
+        assert stored_rows(engine, prompt).restorable(649) == 640
 
     def test_only_requests_with_the_same_salt_share(self, engine):
         prompt = tokens(300, "salt")
@@ -347,10 +292,10 @@ def test_a_sliding_window_in_every_layer(cluster, tmp_path, prefix_caching):
 
 def test_full_attention_stores_generated_tokens(cluster, tmp_path):
     prompt = tokens(200, "turns")
-    with start(save_model(tmp_path), cluster, {"route": "tier"}, block_size=32) as engine:
+    with start(save_model(tmp_path), cluster, {"format": "rows"}, block_size=32) as engine:
         second = prompt + engine.generate(prompt, max_tokens=70).token_ids + tokens(9, "question")
         output = engine.generate(second)
-        assert (engine.route, output.cached_tokens) == ("tier", 256)
+        assert (engine.format, output.cached_tokens) == ("rows", 256)
         output.assert_equals(engine.recompute(second))
 
 
@@ -358,7 +303,7 @@ def test_blocks_of_more_than_2048_tokens_and_64_mib(cluster, tmp_path):
     model = save_model(tmp_path, head_dim=256, num_key_value_heads=4, num_hidden_layers=4)
     arguments = {"block_size": 2304, "max_model_len": 4096, "kv_cache_memory_bytes": 300 << 20}
     with start(model, cluster, **arguments) as engine:
-        assert engine.scheduler._rows.row_bytes == 72 << 20
+        assert engine.scheduler.finder.store.parts == {0: 4}  # each layer has 18 MiB
         engine.assert_restores(tokens(2400, "large"), 2304)
 
 
@@ -386,37 +331,11 @@ def test_a_store_at_two_ranks_and_a_load_at_one(cluster, tmp_path, is_canonical,
 
 
 @pytest.mark.parametrize("options", [{}, {"namespace": "gemma"}])
-def test_a_model_that_the_direct_route_has_stored_keeps_it_and_its_pins(cluster, tmp_path, options):
+def test_a_model_that_has_blocks_keeps_them_and_their_pins(cluster, tmp_path, options):
     model, prompt = save_family(tmp_path, "gemma3_text", seed=4 + len(options)), tokens(700, "pins")
-    with start(model, cluster, options | {"route": "direct"}) as engine:
+    with start(model, cluster, options | {"format": "blocks"}) as engine:
         engine.generate(prompt)
         assert engine.client.pin(prompt) == 5
     with start(model, cluster, options) as engine:
-        assert (engine.route, engine.generate(prompt).cached_tokens) == ("direct", 640)
+        assert (engine.format, engine.generate(prompt).cached_tokens) == ("blocks", 640)
         assert engine.client.unpin(prompt) == 5
-
-
-def test_sliding_windows_take_the_direct_route_only_while_a_host_cache_has_no_room(
-    cluster, tmp_path, monkeypatch
-):
-    model = save_family(tmp_path, "gemma3_text", seed=6)
-    with monkeypatch.context() as patch:
-        patch.setattr(routes, "_SHARED_MEMORY_BYTES_MIN", 1 << 62)
-        with start(model, cluster) as engine:
-            assert engine.route == "direct"
-            engine.assert_restores(tokens(700, "no room"), 640)
-    with start(model, cluster) as engine:
-        assert engine.route == "tier"
-
-
-@pytest.mark.parametrize("config", [{"compress_ratios": [4]}, {"sconv_kernel_size": 4}])
-def test_a_model_whose_windows_cannot_be_widened_is_refused_with_the_cause(
-    cluster, tmp_path, monkeypatch, config
-):
-    monkeypatch.setattr(routes, "_SHARED_MEMORY_BYTES_MIN", 1 << 62)
-    model = save_family(tmp_path, "gemma3_text", seed=6)
-    with (
-        pytest.raises(InvalidArgumentError, match=f"{routes.SHARED_MEMORY} has"),
-        start(model, cluster, hf_overrides=config),
-    ):
-        pass
