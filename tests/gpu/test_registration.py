@@ -35,7 +35,7 @@ from tests.gpu.devices import (  # noqa: F401  # fixtures
 )
 from tests.integration.support.settling import eventually
 from tests.integration.support.stray_writes import flip
-from tests.integration.vllm.direct_engine import BLOCK, session_of
+from tests.integration.vllm.fake_engine import BLOCK, session_of
 
 # ruff: noqa: F811  # fixtures
 
