@@ -12,6 +12,7 @@ import pytest
 import trustme
 
 from kvorum.client import Client, ClientSettings
+from kvorum.client.buffers.sources import BufferSource
 from kvorum.client.engines.sglang.resets import Resets
 from kvorum.client.engines.shared import keyed
 from kvorum.client.engines.shared import settings as connector_settings
@@ -162,21 +163,27 @@ def test_a_value_without_one_of_its_pieces_is_missing(open_store):
     assert read(store, [b"k"], 2_500) == [None]
 
 
-@pytest.mark.usefixtures("small_pieces")
+def store_as_prompt(store, keys, data, after=()):
+    """Store blocks as vLLM's connector stores packs, and return how many were accepted."""
+    source = BufferSource([(len(data),)] * len(keys), [[memoryview(data)]] * len(keys))
+    options = {"deadline": time.monotonic() + 60, "overwrite": False}
+    return len(store._ops.store_source(keys, source, 100 * len(keys), after, **options))
+
+
 @pytest.mark.parametrize("transport", ["shm", "grpc"])
-@pytest.mark.usefixtures("small_pieces")
-def test_the_prefix_of_a_prompt_ends_at_its_first_incomplete_value(open_store, transport):
-    store, keys = open_store(transport), names(6)
-    data = [draw_bytes(2_500, at) for at in range(6)]
-    values = [value(*pair) for pair in zip(keys, data, strict=True)]
-    assert store.put(values[:2], after=[]) + store.put(values[3:], keys[:3]) == [True] * 5
-    assert store.prefix(keys, 2_500, 600) == 2
-    assert store.client.stats.hit_tokens == 200
-    assert store.put(values[2:3], keys[:2]) == [True]
-    assert store.prefix(keys, 2_500, 600) == 6
-    assert read(store, keys, 2_500) == data
-    store._ops.delete([keyed._name(keys[4], 1)])
-    assert store.prefix(keys, 2_500, 600) == 4
+def test_the_prefix_of_a_prompt_ends_at_its_first_missing_block(open_store, transport):
+    store, keys, data = open_store(transport), names(6), draw_bytes(2_500, 0)
+
+    def prefix():
+        return len(store._ops.lookup_prefix(keys, 600, None).blocks)
+
+    assert store_as_prompt(store, keys[:2], data) == 2
+    assert store_as_prompt(store, keys[3:], data, keys[:3]) == 3
+    assert (prefix(), store.client.stats.hit_tokens) == (2, 200)
+    assert store_as_prompt(store, keys[2:3], data, keys[:2]) == 1
+    assert prefix() == 6
+    store._ops.delete(keys[4:5])
+    assert prefix() == 4
 
 
 @pytest.mark.slow
@@ -190,11 +197,11 @@ def test_eviction_takes_the_tail_of_a_prompt_first(open_at, monkeypatch):
         store.client.connect(30)
         eventually(lambda: all(node.namespaces for node in store.client.status()), "the namespace")
         for keys in prompts:  # 50 MiB
-            store.put([value(key, data) for key in keys], after=[])
+            store_as_prompt(store, keys, data)
 
         def gaps():
             time.sleep(3)  # a lookup counts as a use, and pruning skips blocks that were just used
-            present = [[size > 0 for size in store.sizes(keys)] for keys in prompts]
+            present = [[*map(bool, store._ops.lookup(keys, 0, 0.0))] for keys in prompts]
             assert 0 < sum(map(sum, present)) < 200
             return [flags for flags in present if flags != sorted(flags, reverse=True)]
 

@@ -119,10 +119,10 @@ def fetches(monkeypatch):
         fetched.extend((block.index, "in place") for block in hit.blocks[:count])
         return count
 
-    def record_fetch(self, running, target, positions, buffer, checksums, area):
+    def record_fetch(self, running, target, positions, *memory):
         blocks = target.hit.blocks[positions.start : positions.stop]
-        fetched.extend((block.index, "shared" if area else "buffer") for block in blocks)
-        return fetch(self, running, target, positions, buffer, checksums, area)
+        fetched.extend((block.index, "shared" if memory[-1] else "buffer") for block in blocks)
+        return fetch(self, running, target, positions, *memory)
 
     monkeypatch.setattr(InPlaceReads, "read", record_read)
     monkeypatch.setattr(loads.Loader, "_fetch", record_fetch)

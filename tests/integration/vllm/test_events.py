@@ -171,5 +171,5 @@ def test_an_engine_without_a_host_node_announces_nothing(start):
     engine.serve(PROMPT)
     engine.step()
     assert engine.stored(PROMPT).tokens == 688
-    assert not engine.host_pages.has_host
+    assert not engine.host_pages._has_host
     assert not engine.router.events

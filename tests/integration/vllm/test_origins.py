@@ -131,7 +131,7 @@ def test_a_save_that_a_reset_overtakes_is_deleted(start, reset, kind):
 
 
 def test_without_the_members_only_fresh_kv_is_saved(start):
-    engine = start()
+    engine = start(retention_tokens=None)
     with mock.patch.object(engine.side.save_policy, "is_enabled", new=False):
         engine.serve(FIRST)
     engine.side.auditor.link.close()

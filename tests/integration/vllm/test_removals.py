@@ -265,6 +265,15 @@ class TestFaultyWriter:
         cached = [healthy.serve(chat) for chat in CHATS]
         assert cached == [0, HIT, HIT] if is_right else max(cached) <= 512
 
+    @on_windows
+    def test_its_window_is_a_suspect_although_later_checkpoints_follow(self, fleet):
+        failing, healthy = fleet.start(), fleet.start()
+        healthy.serve(CHATS[0][:780])
+        healthy.serve(CHATS[0])
+        failing.serve([*SYSTEM, 9])  # the cluster lacks only the window
+        fleet.name(failing)
+        assert [healthy.serve_cold(CHATS[0]) for _ in range(2)] == [0, HIT]
+
 
 def store_on_wrong_prefix(engine, prompts):
     """Store wrong KV under the name of an engine that is not faulty, as a wrong prefix causes."""

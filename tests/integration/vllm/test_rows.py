@@ -157,7 +157,7 @@ class TestHits:
     def test_a_branch_hits_at_a_checkpoint_of_the_retention_interval(
         self, start, retention_tokens, hit
     ):
-        engine = start(retention_tokens=retention_tokens, step_tokens=200 if hit != 400 else 80)
+        engine = start(retention_tokens=retention_tokens, step_tokens=80)
         engine.serve(PROMPT)
         assert engine.serve_cold(PROMPT[:450] + tokens(100, "branch")) == hit
 
@@ -290,7 +290,7 @@ class TestWrongKv:
 
     @pytest.mark.parametrize("step_tokens", [256, 2048])
     def test_what_a_rank_has_stored_beside_a_non_finite_one_is_replaced(self, start, step_tokens):
-        """The other rank's KV is finite but wrong. Audits of a host must not be needed for it."""
+        """The other rank's KV is finite but wrong."""
         engine = start(2, step_tokens=step_tokens)
         engine.ranks[0].weights, engine.ranks[1].non_finite_from = "damaged", 0
         engine.serve(PROMPT)
@@ -415,6 +415,7 @@ class TestRemoteHits:
     ):
         if not is_prefetched:
             monkeypatch.setattr(prefetch.Prefetcher, "start", lambda *_: None)
+        monkeypatch.setattr(row_audit.RowAudit, "checkpoints", lambda *_: [])
         first, second = start(), start(host="host-1")
         for reader in (first, second):
             prompt = tokens(700, reader.meta.home.name)

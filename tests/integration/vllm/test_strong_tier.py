@@ -98,7 +98,7 @@ def test_a_block_that_audits_removed_is_deleted_with_those_after_it(start, monke
 def test_routers_get_no_events_because_no_host_has_the_kv(start):
     engine = start(has_events=True)
     assert [engine.serve_cold(PROMPT) for _ in range(2)] == [0, HIT]
-    assert not engine.host_pages.has_host
+    assert not engine.host_pages._has_host
     assert engine.host_pages.take_events() == []
 
 

@@ -6,7 +6,6 @@ for all that has happened to it since.
 
 import hashlib
 from collections import Counter, defaultdict
-from types import SimpleNamespace
 from typing import NamedTuple
 
 from kvorum.client.types.results import Hit, LocatedBlock
@@ -100,10 +99,8 @@ class Cluster:
             self.ledger = ledger
 
 
-class HostStore:
-    """The `KeyedStore` of one host, with one block for each value."""
-
-    client = SimpleNamespace(core=SimpleNamespace(operations=SimpleNamespace(meta=True)))
+class HostOps:
+    """The `OpaqueOps` of one host."""
 
     def __init__(self, cluster, host):
         self.is_late = False
@@ -111,23 +108,23 @@ class HostStore:
         self._cluster = cluster
         self._host = host
 
-    def block_keys(self, names, _value_bytes):
+    def keys(self, names):
         return [key_of(name) for name in names]
 
-    def locate(self, names):
+    def lookup(self, names, *_):
         return [self._locate(at, key_of(name)) for at, name in enumerate(names)]
 
-    def locate_prefix(self, names, *_):
+    def lookup_prefix(self, names, *_):
         blocks = []
         for at, name in enumerate(names):
             if not (found := self._locate(at, key_of(name))):
                 break
-            blocks += found
+            blocks.append(found)
         return Hit(0, tuple(blocks))
 
     def _locate(self, index, key):
         version = None if self.is_late else self._cluster.find(key, self._host)
-        return [LocatedBlock(index, key, 0, version.group, 1, 1, ())] if version else []
+        return version and LocatedBlock(index, key, 0, version.group, 1, 1, ())
 
 
 class Link:

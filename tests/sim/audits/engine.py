@@ -12,17 +12,22 @@ from typing import NamedTuple
 from kvorum.client import KeyExtras
 from kvorum.client.engines.shared.audit.hit_blocks import HitBlocks
 from kvorum.client.engines.shared.audit.sampler import AuditMode
-from kvorum.client.engines.vllm.formats.row_audit import AuditedGroups, TierAudit
-from kvorum.client.engines.vllm.formats.row_store import Row, RowGroup, RowStore, Run
+from kvorum.client.engines.vllm.formats.row_audit import RowAudit
+from kvorum.client.engines.vllm.formats.row_names import Row, RowGrid, RowGroup, Run, part_names
+from kvorum.client.engines.vllm.formats.row_pages import RowModel
+from kvorum.client.engines.vllm.formats.row_saves import RowSaves
+from kvorum.client.engines.vllm.formats.row_store import RowStore
+from kvorum.client.engines.vllm.messages.transfers import SKIPPED_PAGE
+from kvorum.client.engines.vllm.planning.stored_format import RequestPages
 from kvorum.client.engines.vllm.request_state import LoadPhase, Lookup, RequestState
-from tests.sim.audits.cluster import RIGHT, SEGMENT_TOKENS, HostStore, Link, tag_after
+from tests.sim.audits.cluster import RIGHT, SEGMENT_TOKENS, HostOps, Link, key_of, tag_after
 
 FULL, SPARSE = 0, 1
 CACHED_PROMPTS = 3
 
 
 class Layout(NamedTuple):
-    """How a route stores a model's KV: the tokens of a row, and the rows of a window."""
+    """How a model's KV is stored: the tokens of a row, and the rows of a window."""
 
     row_tokens: int
     window_rows: int = 0
@@ -30,7 +35,7 @@ class Layout(NamedTuple):
 
 
 LAYOUTS = {
-    "direct": Layout(128),
+    "blocks": Layout(128),
     "windows": Layout(32, window_rows=6),
     "state": Layout(64, window_rows=1, is_state=True),
 }
@@ -47,18 +52,18 @@ class Engine:
         self.gpu = gpu
         self.auditor = auditor_class(AuditMode.STOP, 16, is_enabled=True)
         self.link = self.auditor.link = Link(cluster, self.auditor.engine)
-        self.store = HostStore(cluster, gpu.host)
+        self.store = HostOps(cluster, gpu.host)
         self._cluster = cluster
         self._layout = layout
         self._size = layout.row_tokens
         groups = {FULL: RowGroup(self._size, False, 0)}
         if layout.window_rows:
             groups[SPARSE] = RowGroup(self._size, True, 0)
-        self._rows = RowStore(self.store, groups, 1, 0, {SPARSE: layout.window_rows})
-        states = {SPARSE} if layout.is_state else set()
-        keys = SimpleNamespace(is_cached=lambda *_: False)
-        audited = AuditedGroups(set(groups) - states, states)
-        self._audit = TierAudit(self.auditor, self._rows, keys, audited)
+        self._grid = RowGrid(groups, 0, {SPARSE: layout.window_rows})
+        self._rows = RowStore(self.store, self._grid, dict.fromkeys(groups, 1))
+        model = RowModel(1, 1, {SPARSE} if layout.is_state else (), audited_groups=set(groups))
+        self._audit = RowAudit(self._grid, model, self.auditor)
+        self._saves = RowSaves(self._grid, model, self.auditor)
         self._cached = deque(maxlen=CACHED_PROMPTS)
         """The names and the tags of the rows of full attention."""
 
@@ -71,14 +76,20 @@ class Engine:
             return len(prompt), RIGHT
         self._cluster.writers[self.gpu.fault].add(self.auditor.engine)
         request = SimpleNamespace(
-            num_prompt_tokens=len(prompt), mm_features=[], kv_transfer_params=None
+            num_prompt_tokens=len(prompt),
+            num_tokens=len(prompt),
+            num_computed_tokens=0,
+            shared_prefix_boundary=0,
+            mm_features=[],
+            kv_transfer_params=None,
         )
         state = RequestState(request, 0, 0, len(prompt) - 1, futures.Future(), 0.0)
         lookup = state.lookup = self._look_up(request, prompt)
         found = lookup.found
         tags = self._own_hit(found.names[FULL], state.usable_tokens)
         state.local_tokens = len(tags) * self._size
-        saved_tokens = found.tokens
+        saved_tokens = state.found_tokens = found.tokens
+        state.loadable_tokens = found.restorable(state.usable_tokens)
         end = self._choose_hit(state)
         if state.load is LoadPhase.AUDITED:
             tags = []
@@ -91,21 +102,23 @@ class Engine:
         fault = 0 if self.gpu.only_stores else self.gpu.fault
         computed = tag_after(taint, fault)
         tags += [computed] * (len(found.names[FULL]) - start)
-        kept = self._kept_rows(state, start * self._size)
+        pages = self._compute(state, start * self._size)
         if state.audit:
-            self._compare(state, tags, kept, start)
+            self._compare(state, tags, pages)
             if state.audit.has_deleted and not self._layout.window_rows:
-                lookup = self._look_up(request, prompt)
+                lookup = state.lookup = self._look_up(request, prompt)
                 saved_tokens = lookup.found.tokens
         if not state.is_disputed:
-            self._save(lookup, tags, kept, saved_tokens)
+            self._save(state, tags, pages, saved_tokens)
         if state.load is not LoadPhase.AUDITED:
             self._cached.append((found.names[FULL], tags))
         return len(prompt) - start * self._size, taint
 
     def _look_up(self, request, prompt):
         found, ledger = self._rows.find(prompt, KeyExtras()), self.link.ledger
-        hidden_keys = functools.partial(self._rows.hidden_keys, found.names)
+        if ledger.faulty_writers():
+            self._rows.add_earlier_windows(found)
+        hidden_keys = functools.partial(self._rows.hidden_keys, found)
         blocks, suspects = HitBlocks.of(found.placed(), ledger.epoch, hidden_keys), ()
         if ledger.epoch:
             blocks, unusable, suspects = self.auditor.screen(request, blocks, ledger)
@@ -125,7 +138,7 @@ class Engine:
     def _choose_hit(self, state):
         """Return the end of the tokens to load."""
         lookup, auditor = state.lookup, self.auditor
-        end = lookup.found.restorable(self._rows.hit_end(state.usable_tokens))
+        end = lookup.found.restorable(self._grid.hit_end(state.usable_tokens))
         state.is_disputed = auditor.is_disputed(state)
         would_load = end > state.local_tokens
         if (would_load or (state.is_disputed and end)) and (
@@ -144,7 +157,7 @@ class Engine:
 
     def _stored_tag(self, found, row):
         version = self._cluster.find(found.first_block(row).key, self.gpu.host)
-        return version.tags[row.number - self._rows.run_of(found.names, row).first]
+        return version.tags[row.number - found.run_of(row).first]
 
     def _load(self, lookup, own_tags, end):
         """Return the tags of full attention up to `end`, and the first wrong one of all groups."""
@@ -168,67 +181,60 @@ class Engine:
         inputs = [*tags, *(self._stored_tag(found, row) for row in window)]
         return tags, next(filter(None, inputs), RIGHT)
 
-    def _kept_rows(self, state, start):
-        """Return the windows that vLLM offers: at the prompt's end, and at one more position."""
-        if not self._layout.window_rows:
-            return []
-        found = state.lookup.found
-        is_shared = start < found.tokens and found.restorable(found.tokens) < found.tokens
-        boundary = found.tokens if is_shared else self._audit.boundary(state, found)
-        boundary = next(iter(self._audit.suspect_boundaries(state, found)), boundary)
-        ends = {boundary, self._rows.hit_end(state.usable_tokens)}
-        rows = (Row(SPARSE, at) for at in range(start // self._size, len(found.names[SPARSE])))
-        return [row for row in rows if any(self._rows.needs(row, end) for end in ends)]
+    def _compute(self, state, start):
+        """Return the pages of a prefill from the token `start`. A row's is its number plus 1."""
+        state.start_tokens = state.request.num_computed_tokens = start
+        state.end_tokens = state.request.num_prompt_tokens
+        self._saves.plan_checkpoints(state, start, self._audit.checkpoints(state))
+        table = list(range(1, state.end_tokens // self._size + 1))
+        freed = max(0, start // self._size - self._layout.window_rows)
+        ends = (*state.checkpoints.boundaries, *self._audit.boundaries(state))
+        states = {
+            (SPARSE, end): end // self._size
+            for end in (*ends, self._grid.hit_end(state.usable_tokens))
+            if end > start and self._layout.is_state
+        }
+        return RequestPages([table, [0] * freed + table[freed:]], states, lambda _: False)
 
-    def _compare(self, state, tags, kept, start):
+    def _compare(self, state, tags, pages):
         audit, found = state.audit, state.lookup.found
-        rows = [*(Row(FULL, at) for at in range(start, len(tags))), *kept]
-        audit.copied = set(rows)
-        parts = self._audit.select(audit, state.lookup, {row: (row, 0) for row in rows})
-        distances = []
-        for part in parts.values():
+        comparisons, distances = self._audit.plan(state, state.lookup, pages, audit), []
+        for comparison in comparisons:
             layers = []
-            for group in {row.group for row in part}:
-                some = [row for row in part if row.group == group]
-                stored = [self._stored_tag(found, row) for row in some]
-                layers.append(float(_differs(stored, [tags[row.number] for row in some])))
+            for group in {segment.group for segment in comparison.segments}:
+                own = (x for x in comparison.segments if x.group == group)
+                rows = [
+                    Row(group, page - 1) for x in own for page in x.pages if page != SKIPPED_PAGE
+                ]
+                stored = [self._stored_tag(found, row) for row in rows]
+                layers.append(float(_differs(stored, [tags[row.number] for row in rows])))
             distances.append(layers)
-        audit.add(self._audit.contents(found, parts), distances)
+        audit.add({x.part: x.contents for x in comparisons}, distances)
         self.auditor.conclude("", audit)
 
-    def _save(self, lookup, tags, kept, saved_tokens):
-        found, size = lookup.found, self._rows.pack_rows[FULL]
+    def _save(self, state, tags, pages, saved_tokens):
+        lookup, found = state.lookup, state.lookup.found
         if not self._layout.window_rows:
-            for blocks, writer in self.auditor.writers(
-                lookup, range(saved_tokens // 128, len(tags))
-            ):
+            numbers = range(saved_tokens // 128, len(tags))
+            for blocks, writer in self.auditor.writers(lookup, numbers):
                 for at in blocks:
-                    has_parent = at * 128 % SEGMENT_TOKENS
-                    parent = self._key(found, Run(FULL, at - 1, 1)) if has_parent else None
-                    run = Run(FULL, at, 1)
-                    if self.gpu.host not in self._cluster.blocks.get(self._key(found, run), ()):
-                        self._put(found, run, writer, tags, parent)
+                    parent = self._key(found, at - 1) if at * 128 % SEGMENT_TOKENS else None
+                    self._put(self._key(found, at), tags[at : at + 1], writer, parent=parent)
             return
-        firsts = range(found.packed(FULL) // size * size, len(tags) - size + 1, size)
-        runs = [Run(FULL, first, size) for first in firsts]
-        if self.auditor.marks_replacements(lookup):
-            runs = [run for run in runs if self._key(found, run) not in self._cluster.blocks]
-        tails = {row for end in self._ends_of(kept) for row in self._rows.tail(end)}
-        runs += [Run(*row, 1) for row in (*sorted(tails), *kept) if row not in found]
-        for run in runs:
-            self._put(found, run, self.auditor.writer(lookup.epoch), tags)
+        for segment in self._saves.plan(state, lookup, pages, state.end_tokens):
+            values, size = segment.blocks, segment.block_pages
+            for name, page in zip(part_names(values.names, 0), segment.pages[::size], strict=True):
+                own = tags[page - 1 : page - 1 + size]
+                self._put(key_of(name), own, segment.writer, replaces=values.replaces)
 
-    def _ends_of(self, kept):
-        return [self._rows.end_of(row) for row in kept if Row(SPARSE, row.number + 1) not in kept]
+    def _key(self, found, number):
+        return self._rows.block_keys(found.names, [Run(FULL, number, 1)])[0]
 
-    def _key(self, found, run):
-        return self._rows._block_keys(found.names, [run])[0]
-
-    def _put(self, found, run, writer, tags, parent=None):
-        stored = tuple(tags[run.first : run.first + run.size])
+    def _put(self, key, tags, writer, *, parent=None, replaces=False):
         if self.gpu.fault and self.gpu.only_stores:
-            stored = (self.gpu.fault,) * run.size
-        self._cluster.put(self._key(found, run), self.gpu.host, writer, stored, parent)
+            tags = [self.gpu.fault] * len(tags)
+        if replaces or self.gpu.host not in self._cluster.blocks.get(key, ()):
+            self._cluster.put(key, self.gpu.host, writer, tuple(tags), parent)
 
 
 def _differs(first, second):

@@ -27,7 +27,7 @@ def test_a_seed_names_a_faulty_writer_and_loads_none_of_its_wrong_rows():
 
 @pytest.mark.slow
 def test_a_seed_reproduces_its_run():
-    assert simulate(1, "direct") == simulate(1, "direct")
+    assert simulate(1, "blocks") == simulate(1, "blocks")
 
 
 @pytest.mark.slow
@@ -54,4 +54,4 @@ def test_it_notices_a_missing_quarantine(layout, monkeypatch):
 @pytest.mark.slow
 def test_it_notices_own_caches_that_are_kept(monkeypatch):
     monkeypatch.setattr(Exposure, "is_affected", lambda *_: False)
-    assert any(simulate(seed, "direct")["wrong_answers_after_naming"] for seed in range(100))
+    assert any(simulate(seed, "blocks")["wrong_answers_after_naming"] for seed in range(100))

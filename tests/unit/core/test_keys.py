@@ -335,7 +335,7 @@ def test_tenant_salt_rejects_an_invalid_secret_or_tenant(
 
 @pytest.mark.parametrize("block_tokens", [1, 528, 1_025, 2_048, 2_049, 2_304, 4_352])
 def test_keys_follow_the_definition_for_any_block_size(block_tokens):
-    # vLLM's tier route names its rows by these keys, and a row can be longer than a segment.
+    # vLLM's connector names its rows by these keys, and a row can be longer than a segment.
     ids = np.arange(10_000, dtype="<u4")
     extras = KeyExtras(cache_salt="s", media=[MediaHash(5_000, 10, "image")])
     suffixes = extras.suffixes(block_tokens)

@@ -54,7 +54,7 @@ def test_cached_tokens_and_ttft_count_only_for_successful_requests():
     assert value("served_tokens_total", kind="prompt") == 900
     assert (value("cached_tokens_total"), value("skipped_fetch_tokens_total")) == (256, 384)
     assert value("unloaded_tokens_total", reason="break_even") == 384
-    assert value("unloaded_tokens_total", reason="host_cache") == 0
+    assert value("unloaded_tokens_total", reason="lookup_late") == 0
     for cache, ttft_s in {"hit": 0.25, "miss": 2.0}.items():
         assert value("time_to_first_token_seconds_count", cache=cache) == 1
         assert value("time_to_first_token_seconds_sum", cache=cache) == ttft_s

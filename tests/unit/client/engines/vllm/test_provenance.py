@@ -26,7 +26,7 @@ class FakeEngine:
         self.ranks, self.on_disk, self.calls, self.tables = ranks, "v1", 0, {}
         self.adapters = AdapterMonitor(fake_config(has_adapters=True), self.call_workers)
         self.foreign = ForeignPages(self)
-        self.provenance = Provenance(self.adapters, self.foreign, lambda _: None)
+        self.provenance = Provenance(self.adapters, self.foreign)
         self.is_known = self.provenance.is_known
 
     def call_workers(self, **_):

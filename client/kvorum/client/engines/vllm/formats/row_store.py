@@ -95,8 +95,10 @@ class RowStore:
                 runs.append(run := found.run_of(row))
                 if run.size > 1:
                     shorter += [Run(index, run.first + at, 1) for at in range(run.size)]
-        whole_keys = self.whole.block_keys(found.names, runs + shorter) if self.whole else []
-        return self.block_keys(found.names, shorter) + whole_keys
+        # The whole rows and the parts may be copies of each other.
+        own, other = (self.whole, self) if self.whole and found.as_parts else (self, self.whole)
+        copies = other.block_keys(found.names, runs + shorter) if other else []
+        return own.block_keys(found.names, shorter) + copies
 
     def block_keys(self, names: Names, runs: Sequence[Run]) -> list[bytes]:
         """Return the keys of all blocks of each run."""
@@ -132,8 +134,7 @@ class RowStore:
             self._find_leading(found, index, tokens if is_counted else 0, budget_s)
         if not self.grid.sparse:
             return found
-        # Each window has a last row in every group, so one group shows where windows end.
-        index = max(self.grid.sparse, key=lambda index: self.grid.groups[index].tokens)
+        index = self._probed_group()
         end_max = found.tokens if found.leading else tokens
         sampled = self._sampled_ends(index, end_max)
         shown = self._probe_ends(names, index, sampled)
@@ -144,6 +145,23 @@ class RowStore:
         if is_counted and not found.lost.end:
             self._recall_window(found, index, set(sampled).difference(shown), end_max)
         return found
+
+    def add_earlier_windows(self, found: StoredRows) -> None:
+        """Add one group's rows of all checkpoints. Later rows may have been computed on those."""
+        if not self.grid.sparse:
+            return
+        index, names = self._probed_group(), found.names
+        group = self.grid.groups[index]
+        end_max = found.tokens if found.leading else len(names[index]) * group.tokens
+        sampled = self._sampled_ends(index, end_max)
+        shown = self._probe_ends(names, index, sampled)
+        ends = shown + self._ends_near(shown, sampled, end_max)
+        numbers = {end // group.tokens - 1 + group.extra_rows for end in ends}
+        found.sparse |= self._locate_rows(names, index, numbers)
+
+    def _probed_group(self) -> int:
+        """Each window has a last row in every sparse group, so one shows where windows end."""
+        return max(self.grid.sparse, key=lambda index: self.grid.groups[index].tokens)
 
     def _pieces(self, size: int, part: int) -> int:
         """Return the number of blocks in one part of a run."""
@@ -252,14 +270,14 @@ class RowStore:
             found.windows[end] = grid.window(end)
         rows = set().union(*found.windows.values()) - found.sparse.keys()
         for group in grid.sparse:
-            count = len(found.names[group])
-            numbers = [row.number for row in rows if row.group == group and row.number < count]
-            found.sparse |= self._locate_rows(found.names, group, sorted(numbers))
+            numbers = (row.number for row in rows if row.group == group)
+            found.sparse |= self._locate_rows(found.names, group, numbers)
 
     def _locate_rows(
-        self, names: Names, group: int, numbers: Sequence[int]
+        self, names: Names, group: int, numbers: Iterable[int]
     ) -> dict[Row, list[LocatedBlock]]:
         """Return those of a sparse group's rows that have all their blocks."""
+        numbers = sorted(at for at in numbers if at < len(names[group]))
         runs, wanted = [names[group][at] for at in numbers], []
         pieces = [self._pieces(1, part) for part in range(self.parts[group])]
         for part, count in enumerate(pieces):

@@ -4,7 +4,6 @@
 
 from __future__ import annotations
 
-import functools
 from collections.abc import Collection, Iterator, Sequence
 
 from kvorum.client import Client, KeyExtras
@@ -44,6 +43,7 @@ class RowFormat:
     ) -> None:
         self._layout = layout
         self._model = model
+        self._auditor = auditor
         self.use(client)
         self._grid = self.store.grid
         self._saves = RowSaves(self._grid, model, auditor)
@@ -76,8 +76,16 @@ class RowFormat:
         return describe_keys(self._layout, variant)
 
     def list_blocks(self, found: StoredRows, epoch: int) -> HitBlocks:
-        store = self.store.whole if found.as_parts and self.store.whole else self.store
-        return HitBlocks.of(found.placed(), epoch, functools.partial(store.hidden_keys, found))
+        client, store = self.client, self.store
+        # With an epoch, a lookup's thread calls this.
+        if epoch and self._auditor.ledger(is_needed=False).faulty_writers():
+            (store.whole if store.whole and found.as_parts else store).add_earlier_windows(found)
+
+        def hidden_keys(token: int) -> list[bytes]:
+            # The client's own loop calls this, and must not wait for the metadata.
+            return [] if access.metadata(client) is None else store.hidden_keys(found, token)
+
+        return HitBlocks.of(found.placed(), epoch, hidden_keys)
 
     def without(self, found: StoredRows, keys: set[bytes]) -> StoredRows:
         found.discard_blocks(keys)

@@ -1,1 +1,1 @@
-"""The scheduler side of both routes. Start at `planner`, which owns the other parts."""
+"""The scheduler side, for both stored formats. Start at `planner`, which owns the other parts."""

@@ -1,4 +1,4 @@
-"""Any value in `kv_transfer_params` has a meaning, and none reaches vLLM's offload unchecked."""
+"""Any value in `kv_transfer_params` has a meaning."""
 
 import math
 
@@ -6,7 +6,7 @@ import pytest
 
 from kvorum.client.engines.vllm.provenance.transfer_params import (
     UNLIMITED,
-    params_for_offload,
+    drop_invalid_params,
     transfer_limits,
 )
 from tests.integration.vllm.fakes import FakeRequest
@@ -49,17 +49,8 @@ def test_the_cluster_is_remote_storage(tiers, is_allowed):
     assert limits_of({"kv_load_tiers": tiers}).allows_cluster == is_allowed
 
 
-def test_the_offload_sees_no_cap_on_saves():
-    params = {"max_offload_tokens": 600, "kv_load_tiers": []}
-    request = FakeRequest([], kv_transfer_params=params)
-    with params_for_offload(request):
-        assert request.kv_transfer_params == {"kv_load_tiers": []}
-    assert request.kv_transfer_params is params
-
-
 @pytest.mark.parametrize("params", ["text", [1], 7, True])
 def test_parameters_that_are_no_object_are_dropped(params):
     request = FakeRequest([], kv_transfer_params=params)
-    with params_for_offload(request):
-        assert not request.kv_transfer_params
+    drop_invalid_params(request)
     assert request.kv_transfer_params is None

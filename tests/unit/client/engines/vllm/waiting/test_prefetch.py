@@ -80,7 +80,7 @@ def test_an_urgent_request_takes_the_share_of_the_last_requests_in_the_queue():
     urgent = engine.add("ef", (0, 3))
     assert [held(x) for x in (urgent, first, second)] == ["ef", "ab", ""]
     assert engine.prefetcher.must_wait(second, 2, 2 * BLOCK_BYTES, 0.0)
-    assert len(second.missing(0)) == 2
+    assert len(second.missing(blocks_of("cd"))) == 2
     engine.prefetcher.release(urgent)
     assert held(second) == "cd"
 
@@ -126,7 +126,7 @@ def test_a_hit_that_exceeds_the_share_has_its_start_copied():
 
 @pytest.mark.parametrize(("share_blocks", "node"), [(0, "other"), (4, "home")])
 def test_nothing_is_copied_without_a_share_or_without_remote_blocks(share_blocks, node):
-    assert not Engine(share_blocks).add("ab", node=node).missing(0)
+    assert not Engine(share_blocks).add("ab", node=node).missing(blocks_of("ab"))
 
 
 def test_a_lookup_that_ends_after_its_request_takes_no_share():

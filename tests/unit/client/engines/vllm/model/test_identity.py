@@ -39,9 +39,7 @@ def engine_config(directory, fields=None, *, non_causal=False, **options):
 
 def fingerprint(directory, fields=None, weights="1", release="0.32.0", **options):
     config = engine_config(directory, fields, **options)
-    return identity.tier_fingerprint(
-        config, {}, "rows", weights, is_portable=False, release=release
-    )
+    return identity.row_fingerprint(config, {}, "rows", weights, is_portable=False, release=release)
 
 
 @pytest.mark.parametrize(

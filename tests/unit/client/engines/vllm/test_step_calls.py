@@ -1,4 +1,4 @@
-"""What the direct route tells vLLM about its transfers."""
+"""What the connector tells vLLM about its transfers."""
 
 from kvorum.client.engines.vllm.step_calls import StepCalls
 
