@@ -4,6 +4,7 @@ The engine checks all KV that a request uses. Rows have 16 tokens, packs 128 and
 """
 
 import contextlib
+import random
 import threading
 from collections import Counter
 
@@ -429,3 +430,30 @@ class TestRemoteHits:
             hosts = [found.blocks_until(592)[at].nodes[0] for at in (0, -8)]
             assert hosts == ["host-0", "host-1"]
             assert reader.serve_cold(prompt[:600]) == 592
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("retention_tokens", [0, None])
+@pytest.mark.parametrize("kind", ["windows", "state", "only windows", "full rows"])
+def test_random_traffic_in_a_small_pool_uses_only_right_kv(start, retention_tokens, kind):
+    """Conversations grow and branch while requests are preempted and aborted."""
+    choose, sent = random.Random(f"{kind} {retention_tokens}"), [tokens(300, "system")]
+    engine = start(2, pages=160, step_tokens=208, retention_tokens=retention_tokens)
+    for number in range(40):
+        earlier = choose.choice(sent)
+        kept = earlier[: choose.choice([len(earlier), choose.randrange(1, 500)])][:500]
+        sent.append(kept + tokens(choose.choice([0, 1, 16, 100]), number))
+        engine.add(sent[-1], max_tokens=choose.choice([1, 20]))
+        for _ in range(choose.randrange(6)):
+            engine.step()
+        action, waiting = choose.randrange(8), engine.scheduler.waiting
+        if action == 0 and waiting:
+            engine.abort(choose.choice(waiting))
+        elif action == 1 and (running := [x for x in engine.scheduler.running if x.max_tokens > 1]):
+            engine.preempt(choose.choice(running))
+        elif action == 2:
+            engine.side.provenance.origins.invalidate_all()
+    engine.settle()
+    hits = [engine.serve_cold(prompt) for prompt in sent[-10:]]
+    assert any(hits)
+    assert not any((engine.side._held_pages, engine.side._loads, engine.side.states))

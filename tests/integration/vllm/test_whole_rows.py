@@ -15,6 +15,8 @@ from kvorum.client.engines.vllm.formats.key_layout import describe_keys
 from kvorum.client.engines.vllm.formats.row_names import Run
 from kvorum.client.lowlevel.chains import ChainOps
 from kvorum.client.lowlevel.opaque import OpaqueOps
+from kvorum.client.ops.calls import writing_as
+from kvorum.core.audit.stamps import Stamp
 from kvorum.tools.prompts.keys import KeyScheme, PromptKeys
 from tests.integration.support.settling import eventually
 from tests.integration.vllm.fake_engine import rows_of
@@ -72,13 +74,15 @@ def keys_of(engine, layout):
 
 
 @pytest.mark.parametrize("kind", ["windows", "state"])
-def test_they_are_loaded_and_then_saved_as_parts(start):
+def test_they_are_loaded_and_then_saved_as_parts_of_the_same_writer(start):
     engine = start()
-    store_whole_rows(engine)
+    with writing_as(Stamp(0xABC, 0).writer):
+        store_whole_rows(engine)
     assert engine.stored(PROMPT).as_parts.tokens == 0
     assert engine.serve(PROMPT) == HIT
     found = engine.stored(PROMPT)
     assert (found.as_parts, found.restorable(HIT)) == (None, HIT)
+    assert set(engine.side.finder.list_blocks(found, 0).writers.tolist()) == {0xABC}
     assert engine.serve_cold(PROMPT) == HIT
 
 
@@ -88,7 +92,7 @@ def test_they_are_loaded_from_another_host(start, shared_cluster):
     assert start(host="host-1").serve(PROMPT) == HIT
 
 
-def test_a_missing_piece_recomputes_the_hit(start, monkeypatch):
+def test_a_failed_read_recomputes_the_hit(start, monkeypatch):
     engine = start()
     store_whole_rows(engine)
     monkeypatch.setattr(KeyedStore, "get", lambda *_: [False])

@@ -29,6 +29,7 @@ from kvorum.client.engines.vllm.planning.stored_format import RequestPages
 from kvorum.client.engines.vllm.request_state import Lookup, RequestState
 from kvorum.client.ops.calls import SINGLE_WRITER
 from kvorum.core import limits
+from kvorum.core.audit.stamps import Stamp
 from kvorum.core.owners import with_owner
 
 
@@ -174,9 +175,6 @@ class RowSaves:
         runs: dict[Run, Sequence[int]],
     ) -> Iterator[Segment]:
         grid = self._grid
-        # Other engines have computed the KV of whole rows, so an audit must not blame this one.
-        copied_end = (state.start_tokens or 0) if lookup.found.as_parts else 0
-        own_writer = self._auditor.writer(lookup.epoch)
         may_replace = not (lookup.is_late or self._auditor.marks_replacements(lookup))
 
         def is_pack(run: Run) -> bool:
@@ -185,14 +183,14 @@ class RowSaves:
         def kind_of(numbered: tuple[int, Run]) -> _SegmentKind:
             position, run = numbered
             end = grid.end_of(run.last)
-            writer = SINGLE_WRITER if end <= copied_end else own_writer
             owner = lookup.owners.until(end + grid.lookahead)
             # A run that the lookup lacks may have stray parts of a save that was refused on another
             # rank. The others may be pinned.
             found_end = state.found_tokens if run.group in grid.full else state.loadable_tokens
             chain = run.first // run.size - position if is_pack(run) else None
             replaces = may_replace and end > found_end
-            return _SegmentKind(run.group, run.size, chain, with_owner(writer, owner), replaces)
+            writer = with_owner(self._writer(state, lookup, run), owner)
+            return _SegmentKind(run.group, run.size, chain, writer, replaces)
 
         ordered = sorted(runs, key=lambda run: (not is_pack(run), run))
         for kind, numbered in itertools.groupby(enumerate(ordered), kind_of):
@@ -208,3 +206,13 @@ class RowSaves:
             yield Segment(
                 kind.group, block_pages, pages, values, kind.writer, grid.start_of(own[0])
             )
+
+    def _writer(self, state: RequestState[StoredRows], lookup: Lookup[StoredRows], run: Run) -> str:
+        """A copy of whole rows names the engine that computed them, which audits may yet blame."""
+        found, grid = lookup.found, self._grid
+        if not found.as_parts or grid.end_of(run.last) > (state.start_tokens or 0):
+            return self._auditor.writer(lookup.epoch)
+        if grid.start_of(run) < state.local_tokens or run.last not in found:
+            return SINGLE_WRITER
+        (engine,) = lookup.blocks().writers_of([found.first_block(run.last)])
+        return Stamp(engine, 0).writer
