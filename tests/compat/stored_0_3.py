@@ -5,16 +5,17 @@ They run after those of `stored_0_2.py`, with its tenant, and in namespaces of t
 
 import contextlib
 import time
+from functools import partial
 
 from kvorum.client import Client, KeyExtras, NamespacePolicy, prompts
 from kvorum.client.engines.shared.keyed import KeyedStore, keyed_fingerprint
 from kvorum.client.engines.shared.request_params import RequestParams
 from kvorum.client.engines.shared.request_pins import PinLimits, RequestPins
 from kvorum.client.engines.shared.settings import ConnectorSettings
-from kvorum.client.engines.vllm.formats.row_store import Row, RowGroup, RowStore
 from kvorum.client.prompts.chat.marks import team_salt
 from kvorum.client.prompts.chat.responses import CachedCall
 from kvorum.client.prompts.conversations import _Branch
+from tests.compat import whole_rows
 from tests.compat.stored_0_2 import (
     CENTURY_S,
     IMAGE,
@@ -42,9 +43,10 @@ CHAT = {"model": "chat", "messages": [{"role": "user", "content": QUESTION}], "t
 CHOICES = [
     {"index": 0, "finish_reason": "stop", "message": {"role": "assistant", "content": "Shipped."}}
 ]
-ROW_BYTES = 4_096
-ROWS = {(0, 0): b"a", (0, 1): b"b", (0, 2): b"c", (1, 2): b"w"}
-"""The byte that fills each row, by group and number. Group 1 is a sliding window."""
+_FILLS = {(0, 0): b"a", (0, 1): b"b", (0, 2): b"c", (1, 2): b"w"}
+ROWS = {row: byte * whole_rows.ROW_BYTES for row, byte in _FILLS.items()}
+"""By group and number. Group 1 is a sliding window."""
+ROW_EXTRAS = KeyExtras(cache_salt=b"salt")
 ROW_TOKENS = list(range(50))
 LOOKAHEADS = (0, 1)
 
@@ -186,39 +188,24 @@ def check_chat_response(cluster):
         assert eventually(look_up, "the response")["choices"] == CHOICES
 
 
-@contextlib.contextmanager
-def _row_store(cluster, lookahead):
+def _row_store(cluster):
     settings = ConnectorSettings(
         endpoints=tuple(cluster.endpoints), token_file=cluster.directory / "token", zone="a"
     )
-    groups = {
-        0: RowGroup(tokens=16, is_sparse=False, extra_rows=0),
-        1: RowGroup(tokens=16, is_sparse=True, extra_rows=0),
-    }
-    with contextlib.closing(KeyedStore(settings, keyed_fingerprint("hybrid", "rows"), 16)) as store:
-        yield RowStore(store, groups, ROW_BYTES, lookahead, {1: 1})
+    return contextlib.closing(KeyedStore(settings, keyed_fingerprint("hybrid", "rows"), 16))
 
 
-def _row_payloads():
-    return {Row(*row): memoryview(byte * ROW_BYTES) for row, byte in ROWS.items()}
+def write_whole_rows(cluster):
+    with _row_store(cluster) as store:
+        for count in LOOKAHEADS:
+            whole_rows.write(store, ROW_TOKENS, ROW_EXTRAS, ROWS, has_window=True, lookahead=count)
 
 
-def write_tier_rows(cluster):
-    for lookahead in LOOKAHEADS:
-        with _row_store(cluster, lookahead) as rows:
-            assert rows.put(rows.names(ROW_TOKENS, KeyExtras(cache_salt=b"salt")), _row_payloads())
-
-
-def check_tier_rows(cluster):
-    def restore():
-        found = rows.find(ROW_TOKENS, KeyExtras(cache_salt=b"salt"))
-        buffers = {row: memoryview(bytearray(ROW_BYTES)) for row in _row_payloads()}
-        rows.get(found.names, buffers)
-        return found.restorable(len(ROW_TOKENS)), buffers
-
-    for lookahead in LOOKAHEADS:
-        with _row_store(cluster, lookahead) as rows:
-            eventually(restore, "the rows", holds=lambda found: found == (48, _row_payloads()))
+def check_whole_rows(cluster):
+    with _row_store(cluster) as store:
+        read = partial(whole_rows.restore, store, ROW_TOKENS, ROW_EXTRAS, has_window=True)
+        for count in LOOKAHEADS:
+            eventually(partial(read, lookahead=count), holds=lambda found: found[1] == ROWS)
 
 
 WRITERS = (
@@ -227,7 +214,7 @@ WRITERS = (
     write_pins,
     write_user_data,
     write_chat_response,
-    write_tier_rows,
+    write_whole_rows,
 )
 STRONG_CHECKS = (check_pins,)
 """The checks of what a backup holds."""
@@ -237,5 +224,5 @@ CHECKS = (
     *STRONG_CHECKS,
     check_user_data,
     check_chat_response,
-    check_tier_rows,
+    check_whole_rows,
 )

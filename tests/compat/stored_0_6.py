@@ -13,10 +13,10 @@ import numpy as np
 from kvorum.client import Client, ClientSettings, KeyExtras, NamespacePolicy
 from kvorum.client.engines.shared.keyed import KeyedStore, keyed_fingerprint
 from kvorum.client.engines.shared.settings import ConnectorSettings
-from kvorum.client.engines.vllm.formats.row_store import Row, RowGroup, RowStore
 from kvorum.client.ops.calls import writing_as
 from kvorum.core.audit.ledger import EngineState, FindingState
 from kvorum.core.audit.stamps import Stamp, stamps_of
+from tests.compat import whole_rows
 from tests.compat.stored_state import FINGERPRINT, HOST_PORTS, TIMEOUT_S, prompt
 from tests.integration.support.audits import WRITER, auditor
 from tests.integration.support.settling import eventually
@@ -30,7 +30,6 @@ LEASES_S = {"chat": 3_600, "updated": 7_200}
 """The host lease of each namespace. One gets it at its creation, and the other from an update."""
 STAMP = Stamp(engine=0xABCDEF, epoch=3)
 DISPUTED_BLOCK = 14
-ROW_BYTES = 4_096
 ROW_TOKENS = list(range(300))
 """Two packs of eight rows, and two single rows."""
 ROW_EXTRAS = KeyExtras(cache_salt=b"salt")
@@ -69,18 +68,14 @@ def _wait_for_pins(client, prompts):
     )
 
 
-@contextlib.contextmanager
 def _row_store(cluster):
     settings = ConnectorSettings(endpoints=tuple(cluster.endpoints), zone="a", host=HOST)
-    groups = {0: RowGroup(tokens=16, is_sparse=False, extra_rows=0)}
-    with contextlib.closing(KeyedStore(settings, keyed_fingerprint("dense", "rows"), 16)) as store:
-        yield RowStore(store, groups, ROW_BYTES, 0)
+    return contextlib.closing(KeyedStore(settings, keyed_fingerprint("dense", "rows"), 16))
 
 
-def _row_payloads():
+def _rows():
     numbers = range(len(ROW_TOKENS) // 16)
-    payloads = {n: hashlib.shake_256(bytes([n])).digest(ROW_BYTES) for n in numbers}
-    return {Row(0, number): memoryview(payload) for number, payload in payloads.items()}
+    return {(0, n): hashlib.shake_256(bytes([n])).digest(whole_rows.ROW_BYTES) for n in numbers}
 
 
 def _write_namespaces(cluster):
@@ -103,8 +98,8 @@ def write_ledger(cluster):
 
 
 def _write_packs(cluster):
-    with _row_store(cluster) as rows:
-        assert rows.put(rows.names(ROW_TOKENS, ROW_EXTRAS), _row_payloads())
+    with _row_store(cluster) as store:
+        whole_rows.write(store, ROW_TOKENS, ROW_EXTRAS, _rows())
 
 
 def _write_changes_and_pins(cluster):
@@ -185,13 +180,11 @@ def check_pins_on_the_members(cluster):
 
 def check_packs(cluster):
     def restore():
-        found = rows.find(ROW_TOKENS, ROW_EXTRAS)
-        buffers = {row: memoryview(bytearray(ROW_BYTES)) for row in _row_payloads()}
-        rows.get(found.names, buffers)
-        return found.packed(0), found.tokens, buffers
+        found, rows = whole_rows.restore(store, ROW_TOKENS, ROW_EXTRAS)
+        return found.packed(0), found.tokens, rows
 
-    with _row_store(cluster) as rows:
-        eventually(restore, "the rows", holds=lambda found: found == (16, 288, _row_payloads()))
+    with _row_store(cluster) as store:
+        eventually(restore, "the rows", holds=lambda found: found == (16, 288, _rows()))
 
 
 CHECKS = (

@@ -24,7 +24,7 @@ from kvorum.autoscaler import settings as autoscaler_settings
 from kvorum.cli.main import group
 from kvorum.client import AsyncAdmin
 from kvorum.client.engines.shared.request_params import RequestParams
-from kvorum.client.engines.vllm.formats import choice as routes
+from kvorum.client.engines.vllm.options import Options
 from kvorum.client.monitoring import metrics as client_metrics
 from kvorum.node.config import NodeConfig
 from kvorum.node.control.reporting import catalog
@@ -112,7 +112,7 @@ def describe_settings():
             if field.name not in sections:
                 name = f"{section}.{field.name}".lstrip(".")
                 lines[f"autoscaler/{name}"] = [f"env={autoscaler_settings.environment_of(name)}"]
-    lines |= {f"connector/{field.name}": [] for field in dataclasses.fields(routes.Options)}
+    lines |= {f"connector/{field.name}": [] for field in dataclasses.fields(Options)}
     for path in (path for root in kvorum.__path__ for path in Path(root).rglob("*.py")):
         if '"KVORUM_' in (text := path.read_text()):
             strings = (n.value for n in ast.walk(ast.parse(text)) if isinstance(n, ast.Constant))
