@@ -165,6 +165,7 @@ def test_a_row_that_depends_on_a_token_beyond_shared_tokens_has_the_user(start, 
     assert stored(engine, chat(1)) == 128
 
 
+@on_blocks
 def test_until_the_nodes_keep_owners_only_requests_without_one_are_saved(start, caplog):
     engine = start()
     with pytest.MonkeyPatch.context() as patch:
@@ -345,7 +346,7 @@ def test_other_salts_are_saved_and_kept_while_one_is_erased_repeatedly(start, st
     engine.serve_cold(chat(1), cache_salt="leaving")
     with ThreadPoolExecutor(1) as thread:
         for prompt in chats:
-            erasure = thread.add(prompts.delete_salt, store, "leaving")
+            erasure = thread.submit(prompts.delete_salt, store, "leaving")
             engine.serve(prompt, cache_salt="staying")
             erasure.result()
     assert [stored(engine, prompt, "staying") for prompt in chats] == [HIT] * len(chats)

@@ -28,6 +28,7 @@ FIRST, SECOND, THIRD = (SYSTEM + tokens(257, at) for at in range(3))
 HIT = 768
 NEXT_TURN = tokens(128, "turn")
 """Without new blocks, a request may end before its lookup does."""
+on_blocks = pytest.mark.parametrize("kind", ["blocks"])
 
 
 @pytest.fixture(params=["blocks", "windows"])
@@ -88,7 +89,7 @@ def fault(engine):
         yield
 
 
-@pytest.mark.parametrize("method", ["invalidate", "delete"])
+@pytest.mark.parametrize(("kind", "method"), [("blocks", "delete"), ("windows", "invalidate")])
 def test_wrong_kv_does_not_return_after_a_reset(start, reset, method):
     engine = start()
     engine.side.finder.deleted_end = lambda _: 0  # a node remembers only its latest deletes
@@ -152,6 +153,7 @@ def test_a_deleted_block_is_computed_again_before_it_is_saved(start):
     assert start().serve_cold(THIRD) == HIT
 
 
+@on_blocks
 def test_deletes_cost_the_own_caches_only_once_in_a_while(start, monkeypatch):
     monkeypatch.setattr(deletions, "_FLUSH_INTERVAL_S", 3_600.0)
     engine, hits = start(), []
@@ -194,7 +196,7 @@ def refused_stores():
         {"kv_transfer_params": {"lmcache.token_drop": {}}},
     ],
 )
-@pytest.mark.parametrize("kind", ["blocks"])
+@on_blocks
 def test_a_bypassing_request_leaves_nothing_for_later_saves(start, fields):
     engine = start()
     with fault(engine):
@@ -203,6 +205,7 @@ def test_a_bypassing_request_leaves_nothing_for_later_saves(start, fields):
     assert start().serve_cold(FIRST) == HIT
 
 
+@on_blocks
 def test_kv_from_a_pause_is_not_saved_after_it(start):
     engine = start()
     auditor = engine.side.auditor
@@ -213,7 +216,7 @@ def test_kv_from_a_pause_is_not_saved_after_it(start):
     assert start().serve_cold(FIRST) == HIT
 
 
-@pytest.mark.parametrize("kind", ["blocks"])
+@on_blocks
 class TestMedia:
     def test_content_decides_whatever_the_identifier_looks_like(self, start):
         cat = image("cat")

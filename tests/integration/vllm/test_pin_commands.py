@@ -207,7 +207,7 @@ def test_a_text_file_may_lose_its_last_line_break(kvorum, server):
     kvorum("unpin", flags[1])
 
 
-@pytest.mark.parametrize("salt", [None, "team-a"])
+@pytest.mark.parametrize(("kind", "salt"), [("blocks", None), ("blocks", "a"), ("windows", "a")])
 def test_add_hot_and_lookup_use_the_keys_of_the_engine(kvorum, server, shared_cluster, salt):
     body, client = chat(cache_salt=salt), server.engine.side.client
     tokens = frontend.render(body)

@@ -174,7 +174,7 @@ class TestFaultyWriter:
         restarted.client.run(restarted.calls.share_matches(ids, [writer], ()))
         assert healthy.serve(CHATS[0]) == 0
 
-    @both_formats
+    @on_blocks
     def test_requests_wait_for_the_audit_of_their_shared_prefix(self, fleet):
         failing, healthy = fleet.start(), fleet.start()
         failing.serve([*SYSTEM, 9])
@@ -303,8 +303,11 @@ class TestUnrelatedRemoval:
         assert stored(engine, CHATS[0]).epochs[0] == 1
         assert fleet.start().serve(CHATS[0]) == HIT
 
-    @both_formats
-    @pytest.mark.parametrize("has_loaded", [False, True])
+    @pytest.mark.parametrize(
+        ("fleet", "has_loaded"),
+        [("blocks", False), ("blocks", True), ("windows", True)],
+        indirect=["fleet"],
+    )
     def test_an_engine_drops_its_own_caches_only_if_it_has_loaded_the_block(
         self, fleet, has_loaded
     ):

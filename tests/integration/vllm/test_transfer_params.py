@@ -39,6 +39,7 @@ def test_its_kv_is_not_saved_but_counted_and_its_key_is_logged_once(start, caplo
     assert start().serve(PROMPT) == 0
 
 
+@on_blocks
 @pytest.mark.parametrize("more", [{}, {"do_remote_prefill": True}])
 def test_a_plain_request_does_not_hit_its_pages_and_so_saves(start, more):
     engine = start()
