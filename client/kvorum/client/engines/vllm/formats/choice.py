@@ -122,11 +122,12 @@ def choose(vllm_config: Any, kv_cache_config: Any) -> str:
         if options.format == BLOCKS or (bytes_fit and page_tokens <= limits.BLOCK_TOKENS_MAX):
             return BLOCKS
     kinds = {kind for at in kv_cache_config.prefix_cacheable_group_ids for kind in groups[at].kinds}
+    has_state = vllm_config.model_config.is_hybrid or "Mamba" in kinds
     if options.format == BLOCKS:
         reason = "blocks need one group of full attention; set format to auto"
     elif unknown := sorted(kinds - _ROW_KINDS):
         reason = f"it has layers of the kind {', '.join(unknown)}"
-    elif vllm_config.model_config.is_hybrid and not vllm_config.cache_config.enable_prefix_caching:
+    elif has_state and not vllm_config.cache_config.enable_prefix_caching:
         reason = reuse_obstacle(vllm_config) or "recurrent state needs --enable-prefix-caching"
     elif not kinds:
         reason = reuse_obstacle(vllm_config) or "it has no KV that vLLM reuses"
