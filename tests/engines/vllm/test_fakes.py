@@ -20,7 +20,7 @@ from tests.engines.vllm.contract import Fakes, Originals
 from tests.engines.vllm.models import save_model, tokens
 from tests.integration.vllm import fakes
 from tests.integration.vllm.fake_scheduler import StepOutput
-from tests.integration.vllm.fakes import PAGE_TOKENS
+from tests.integration.vllm.fakes import FULL, PAGE_TOKENS, STATE
 
 pytestmark = pytest.mark.smoke
 
@@ -169,13 +169,37 @@ class RecordingConnector:
         self.calls.append((call, request.request_id, request.status.name, progress, *arguments))
 
 
+class GroupsConnector(RecordingConnector):
+    """Also records the offered states. Of a page it records only whether it is the null page."""
+
+    def build_connector_meta(self, step):
+        super().build_connector_meta(step)
+        block_state = step.kv_connector_block_state
+        for request_id, offers in block_state.boundary_state_offloads.items():
+            tables = block_state.get_block_ids(request_id)
+            for group, page, end in offers:
+                self.calls.append(("offer", request_id, end, tables[group].index(page)))
+
+    def update_connector_output(self, _output):
+        pass
+
+    def _record(self, call, request, *arguments):
+        arguments = [
+            ["".join("x" if page else "-" for page in table) for table in value]
+            if isinstance(value, tuple)
+            else value
+            for value in arguments
+        ]
+        super()._record(call, request, request.shared_prefix_boundary, *arguments)
+
+
 class Run:
     """A scheduler of `Fakes` or `Originals`, whose steps sample the token 9."""
 
-    def __init__(self, parts, pages=64, step_tokens=256, **hits):
-        self.connector = RecordingConnector(**hits)
+    def __init__(self, parts, pages=64, step_tokens=256, cache_options=None, **hits):
+        self.connector = (GroupsConnector if cache_options else RecordingConnector)(**hits)
         self._parts = parts
-        self._scheduler = parts.scheduler(self.connector, pages, step_tokens)
+        self._scheduler = parts.scheduler(self.connector, pages, step_tokens, **cache_options or {})
 
     def add(self, name, prompt, max_tokens=1):
         self._scheduler.add_request(self._parts.request(name, prompt, max_tokens=max_tokens))
@@ -191,8 +215,8 @@ class Run:
         ]
         return step, {request.request_id: [9] for request in ended}
 
-    def end(self, step, sampled, loaded=(), failed_pages=()):
-        output = StepOutput(sampled, set(loaded), set(failed_pages), None)
+    def end(self, step, sampled, loaded=(), failed_pages=(), failed=()):
+        output = StepOutput(sampled, set(loaded), set(failed_pages), None, frozenset(failed))
         self._scheduler.update_from_output(step, self._parts.output(step, output))
 
     def steps(self, count, **results):
@@ -246,6 +270,38 @@ def preemption(parts):
 @pytest.mark.parametrize("scenario", [chunks_and_local_hits, steps_in_flight, loads, preemption])
 def test_the_scheduler_calls_its_connector_alike(originals, scenario):
     fake, original = scenario(Fakes()).connector, scenario(originals).connector
+    assert fake.calls == original.calls
+    assert all(request.is_finished() for request in original.requests.values())
+
+
+def branches(parts, cache_options):
+    """`b` leaves the prompt of `a`, `c` leaves it at the same token, and `d` continues it."""
+    run, prompt = Run(parts, 128, 50, cache_options), tokens(150, 0)
+    for name, shared in (("a", 150), ("b", 100), ("c", 100), ("d", 150)):
+        run.add(name, prompt[:shared] + tokens(0 if name == "a" else 30, name))
+        run.steps(6)
+    return run
+
+
+def failed_load_of_rows(parts, cache_options):
+    run = Run(parts, 128, 50, cache_options, a=[64], b=[64])
+    for name in "ab":
+        run.add(name, tokens(100, name))
+    run.steps(1)
+    run.steps(1, loaded="ab", failed="b")
+    run.steps(6)
+    return run
+
+
+@pytest.mark.parametrize("scenario", [branches, failed_load_of_rows])
+@pytest.mark.parametrize(
+    ("kind", "retention_tokens"), [(32, 0), (32, 64), (32, None), (STATE, 0), (STATE, None)]
+)
+def test_windows_and_state_have_the_same_pages_and_steps(
+    originals, scenario, kind, retention_tokens
+):
+    options = {"groups": (FULL, kind), "retention_tokens": retention_tokens}
+    fake, original = (scenario(parts, options).connector for parts in (Fakes(), originals))
     assert fake.calls == original.calls
     assert all(request.is_finished() for request in original.requests.values())
 

@@ -6,6 +6,7 @@ import itertools
 import mmap
 import tempfile
 import weakref
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -21,12 +22,15 @@ from vllm.v1.kv_cache_layout import KVCacheLayout
 
 from kvorum.client.buffers.deferred import BufferTooSmallError
 from kvorum.client.engines.shared.floats import FORMATS
+from kvorum.client.engines.vllm.formats.whole_rows import layer_cuts
 from kvorum.client.engines.vllm.messages.transfers import SKIPPED_PAGE
 from kvorum.client.engines.vllm.transfer.buffers import HostBuffer
 from kvorum.client.engines.vllm.transfer.cpu import CpuPages
 from kvorum.client.engines.vllm.transfer.layout import PageLayout
 from kvorum.client.engines.vllm.transfer.self_test import find_fault
+from kvorum.client.engines.vllm.worker import parts
 from kvorum.core.checksum import crc32c
+from kvorum.core.errors import InvalidArgumentError
 from kvorum.wire.connections.shared_memory import StagingArea
 
 pytestmark = pytest.mark.smoke
@@ -163,6 +167,29 @@ def test_unevenly_spaced_layers_are_stored_in_the_order_given(order):
     layers = [spaced[at] for at in order]
     blocks, _ = gather(pages_of(layers), SAVED)
     assert list(map(bytes, blocks)) == stored_blocks(layers, SAVED)
+
+
+@pytest.mark.parametrize("layout", [KVCacheLayout.LBNHC, KVCacheLayout.LBHNC])
+def test_a_rank_finds_its_only_head_in_a_canonical_whole_row(layout):
+    """The pages of such a row have all heads, in the order of the rank's own axes."""
+    both = random_layers(MODELS["bfloat16"], layout)[0]
+    spec = FullAttentionSpec(**HEADS | {"num_kv_heads": 1}, dtype=torch.bfloat16)
+    own = random_layers([spec], layout)[0]
+    (cut,) = layer_cuts({"layer": own}, PAGES, 4, shard=(1, 2)).values()
+    row = np.frombuffer(bytes(both.untyped_storage().tolist()[: both[:4].nbytes]), np.uint8)
+    found = np.ndarray(cut.shape, np.uint8, row, cut.offset, cut.strides)
+    assert found.tobytes() == both[:4, 1].view(torch.uint8).numpy().tobytes()
+
+
+@pytest.mark.parametrize(("is_latent", "slots", "replicas"), [(False, 2, 1), (True, 1, 1)])
+def test_a_canonical_layout_needs_the_models_heads_in_every_layer(is_latent, slots, replicas):
+    """Either keys and values are on that axis, or a latent model has a layer that ranks divide."""
+    config = SimpleNamespace(
+        model_config=SimpleNamespace(use_mla=is_latent, get_total_num_kv_heads=lambda: 8),
+        parallel_config=SimpleNamespace(tensor_parallel_size=2),
+    )
+    with pytest.raises(InvalidArgumentError, match="across tensor-parallel sizes"):
+        parts._head_shard(config, replicas, [torch.zeros(PAGES, slots, 32, 16)])
 
 
 def test_the_memory_of_layers_lives_as_long_as_their_layout():
