@@ -85,6 +85,7 @@ class FakeScheduler:
         is_loading = request.status is Status.WAITING_FOR_REMOTE_KVS
         (self.running if request.status is Status.RUNNING else self.waiting).remove(request)
         request.status = status
+        self.kv_cache_manager.remove_skipped_blocks(request_id, request.num_computed_tokens)
         tables = self.kv_cache_manager.get_block_ids(request_id)
         _, request.response = self.connector.request_finished_all_groups(request, tables)
         if not is_loading or request_id in self.finished_recving_kv_req_ids:

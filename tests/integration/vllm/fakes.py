@@ -282,6 +282,10 @@ class FakeCache:
                     self.boundary_state_offloads.setdefault(name, []).append(offer)
             self._hashed_pages[name] = at + 1
 
+    def remove_skipped_blocks(self, request_id, computed_tokens):
+        for kind, table in zip(self.groups, self.get_blocks(request_id).tables, strict=True):
+            self._free_before(table, self._first_page(kind, computed_tokens))
+
     def get_blocks(self, request_id):
         return FakeBlocks(self._tables.get(request_id) or [[] for _ in self.groups])
 

@@ -210,6 +210,17 @@ class TestHits:
         starts = [engine.starts[request.request_id] for request in (first, sibling, branch)]
         assert starts == [[HIT], [HIT], [0]]
 
+    def test_loads_leave_their_requests_room_to_run(self, start):
+        """Two of the hits fit in the pool, but then neither request could take a step."""
+        prompts, writer = [tokens(len(PROMPT), number) for number in range(3)], start()
+        for prompt in prompts:
+            writer.serve(prompt)
+        engine = start(pages=110)
+        requests = [engine.add(prompt + tokens(200, "turn")) for prompt in prompts]
+        eventually(lambda: all(map(engine.side.lookups.poll, engine.side.states.values())))
+        engine.settle()
+        assert [engine.starts[request.request_id] for request in requests] == [[HIT]] * 3
+
 
 class TestSaves:
     @pytest.mark.parametrize("step_tokens", [48, 2048])
@@ -246,7 +257,7 @@ class TestSaves:
     def test_a_save_keeps_pages_that_its_request_has_passed_until_it_ends(self, start, block):
         engine = start(pages=120, step_tokens=128)
         is_reached, is_open = block(stored, "store")
-        request = engine.add(PROMPT[:330], max_tokens=150)
+        request = engine.add(PROMPT[:330], max_tokens=40)
         engine.step_until(request.is_finished)
         assert is_reached.is_set()
         for other in [engine.add(tokens(15, at)) for at in range(60)]:  # they reuse all other pages
