@@ -133,6 +133,8 @@ class Scheduler(Planner[Found]):
         self._aborted_loads: list[str] = []
         self._cancelled_saves: list[int] = []
         self._loads: dict[str, _RunningLoad] = {}
+        self._has_deferred_load = False
+        """Whether one waits for room in this step. Later ones must not keep it waiting."""
         self._saves: dict[int, _RunningSave] = {}
         self._unsent: dict[int, tuple[int, Save]] = {}
         """By id, the saves that the workers lack, each after the number of its step."""
@@ -178,6 +180,7 @@ class Scheduler(Planner[Found]):
     def plan(self, output: Any) -> Transfers:
         """Return the transfers of the step that `output` describes."""
         confirmed = self._take_confirmed()
+        self._has_deferred_load = False
         self.observe_step(output)
         dropped = self._drop_saves(output.num_scheduled_tokens, is_engine_waiting=self.is_paused())
         dropped += self._cancelled_saves
@@ -348,7 +351,27 @@ class Scheduler(Planner[Found]):
                 return None
             if state.prefetch.is_given_up:
                 end = copied_end
-        return stored.shorten_for_audit(state, found, end) if end > state.local_tokens else 0
+        if end <= state.local_tokens:
+            return 0
+        if self._has_deferred_load or not self._leaves_room_to_run(state, end):
+            self._has_deferred_load = True
+            return None
+        return stored.shorten_for_audit(state, found, end)
+
+    def _leaves_room_to_run(self, state: RequestState[Found], end: int) -> bool:
+        """Return whether each request with a load could still run after one more up to `end`.
+
+        vLLM never preempts them, and admits them without counting the pages of their windows. If
+        they filled its cache, the engine would stop for good.
+        """
+        if not self._loads:
+            return True
+        others = (self.states[request_id] for request_id in self._loads)
+        hits = [(state.request, end), *((other.request, other.hit_tokens) for other in others)]
+        held = sum(self.finder.pages_for(tokens) for _, tokens in hits)
+        new_tokens = max(request.num_tokens - tokens for request, tokens in hits)
+        needed = sum(new_tokens // size.tokens + 2 for size in self._page_sizes.values())
+        return held + needed <= len(self._pool.blocks)
 
     def _is_being_loaded(self, state: RequestState[Found], found: Found, end: int) -> bool:
         """Return whether another request's load has the start of a request's own."""
