@@ -7,6 +7,7 @@ from unittest import mock
 import torch
 from vllm.model_executor.layers.linear import UnquantizedLinearMethod
 
+from kvorum.client.engines.shared.model_code import ModelCode
 from tests.engines.vllm.engine import sampling
 
 
@@ -17,12 +18,17 @@ def step(engine):
     engine.llm.llm_engine.step()
 
 
+@contextlib.contextmanager
 def wrong_layers(factor):
-    """Return a context in which the output of every linear layer is multiplied by `factor`."""
+    """Multiply the output of every linear layer by `factor`, as a faulty kernel would."""
     apply = UnquantizedLinearMethod.apply
-    return mock.patch.object(
-        UnquantizedLinearMethod, "apply", lambda *args, **named: factor * apply(*args, **named)
-    )
+    with (
+        mock.patch.object(ModelCode, "change", return_value=""),  # or the engine would share no KV
+        mock.patch.object(
+            UnquantizedLinearMethod, "apply", lambda *args, **named: factor * apply(*args, **named)
+        ),
+    ):
+        yield
 
 
 def erase_pages(engine):

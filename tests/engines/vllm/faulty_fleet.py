@@ -59,7 +59,8 @@ class Member:
         }
 
     def compute_wrongly(self):
-        wrong_layers(0.5).start()
+        self._fault = wrong_layers(0.5)
+        self._fault.__enter__()
 
     def read_wrongly(self):
         """Change the sign of all KV after its checksums have been verified."""

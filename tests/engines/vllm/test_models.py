@@ -114,9 +114,10 @@ def test_latent_attention_is_stored_and_fetched_once_for_all_ranks(cluster, tmp_
     monkeypatch.setattr(choice, "reuse_obstacle", lambda _: None)
     monkeypatch.setattr(settings, "_EXPORTER", settings._Exporter())
     port, *worker_ports = free_ports(3)
+    options = {"metrics_port": port, "transport": "tcp"}  # or each rank would read the arena
     with (
         socket.create_server(("127.0.0.1", port)),  # so that only the workers serve metrics
-        start(model, cluster, {"metrics_port": port}, dtype="bfloat16", **TWO_RANKS) as engine,
+        start(model, cluster, options, dtype="bfloat16", **TWO_RANKS) as engine,
     ):
         config = engine.core.vllm_config
         assert config.model_config.use_mla
