@@ -333,17 +333,19 @@ class Scheduler(Planner[Found]):
         if self.starts_whole_audit(state, stored.whole_audit_end(state, found)):
             return None
         usable = min(usable, stored.round_down(state.local_tokens + state.limits.load_tokens))
-        return self._admitted_end(state, found, stored.extent(found, usable)[1])
+        end = stored.extent(found, usable)[1]
+        return self._admitted_end(state, found, end) if end > state.local_tokens else 0
 
     def _admitted_end(self, state: RequestState[Found], found: Found, end: int) -> int | None:
         """Apply the policies to a hit up to `end`; see `_hit_end`."""
         stored = self.finder
-        if end <= state.local_tokens:
-            return 0
         if self._is_being_loaded(state, found, end):
             return None  # it will be a hit in vLLM's own cache
         if not self.load_policy.should_load(state, end - state.local_tokens):
             return 0
+        if self._has_deferred_load or not self._leaves_room_to_run(state, end):
+            self._has_deferred_load = True
+            return None
         if state.prefetch.blocks and (uncopied := stored.uncopied(state, found, end)):
             tokens, size_bytes, copied_end = uncopied
             prefetcher, now_s = self.load_policy.prefetcher, time.monotonic()
@@ -351,12 +353,7 @@ class Scheduler(Planner[Found]):
                 return None
             if state.prefetch.is_given_up:
                 end = copied_end
-        if end <= state.local_tokens:
-            return 0
-        if self._has_deferred_load or not self._leaves_room_to_run(state, end):
-            self._has_deferred_load = True
-            return None
-        return stored.shorten_for_audit(state, found, end)
+        return stored.shorten_for_audit(state, found, end) if end > state.local_tokens else 0
 
     def _leaves_room_to_run(self, state: RequestState[Found], end: int) -> bool:
         """Return whether each request with a load could still run after one more up to `end`.

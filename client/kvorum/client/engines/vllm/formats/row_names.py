@@ -20,12 +20,12 @@ may differ between processes.
 from __future__ import annotations
 
 import math
+from array import array
 from collections.abc import Mapping, Sequence
 from typing import Final, NamedTuple, TypeAlias
 
-import numpy as np
-
 from kvorum.client import KeyExtras
+from kvorum.client.types.metadata import KeyCache
 from kvorum.core import limits
 from kvorum.core.keys import KnownKeys, chain_of
 
@@ -119,6 +119,7 @@ class RowGrid:
         self.step = math.lcm(*(group.tokens for group in groups.values()))
         self._extra_tokens = max(group.extra_rows * group.tokens for group in groups.values())
         self.audit_tokens = self.round_up(limits.BLOCK_TOKENS_DEFAULT + self._extra_tokens)
+        self._key_caches = {group.tokens: KeyCache() for group in groups.values()}
 
     def round_up(self, tokens: int) -> int:
         """Return the first position from `tokens` on at which a row of every group ends."""
@@ -175,10 +176,10 @@ class RowGrid:
 
     def names(self, tokens: Sequence[int], extras: KeyExtras) -> Names:
         """Return the names of all rows of these tokens."""
-        ids, extra = np.array(tokens, "<u4"), self.lookahead
+        ids, extra = array("I", tokens), self.lookahead
         hashed, prefixes = ids[: max(0, len(ids) - extra)].tobytes(), {}
-        for size in {group.tokens for group in self.groups.values()}:
-            prefixes[size] = chain_of(b"", size, hashed, extras).keys
+        for size, cache in self._key_caches.items():
+            prefixes[size] = chain_of(b"", size, hashed, extras, cache.hash_segment).keys
             if extra:
                 prefixes[size] = tuple(
                     key + ids[count * size : count * size + extra].tobytes()
