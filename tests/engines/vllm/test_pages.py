@@ -22,7 +22,7 @@ from vllm.v1.kv_cache_layout import KVCacheLayout
 
 from kvorum.client.buffers.deferred import BufferTooSmallError
 from kvorum.client.engines.shared.floats import FORMATS
-from kvorum.client.engines.vllm.formats.whole_rows import layer_cuts
+from kvorum.client.engines.vllm.formats.whole_rows import are_complete, layer_cuts
 from kvorum.client.engines.vllm.messages.transfers import SKIPPED_PAGE
 from kvorum.client.engines.vllm.transfer.buffers import HostBuffer
 from kvorum.client.engines.vllm.transfer.cpu import CpuPages
@@ -179,6 +179,21 @@ def test_a_rank_finds_its_only_head_in_a_canonical_whole_row(layout):
     row = np.frombuffer(bytes(both.untyped_storage().tolist()[: both[:4].nbytes]), np.uint8)
     found = np.ndarray(cut.shape, np.uint8, row, cut.offset, cut.strides)
     assert found.tobytes() == both[:4, 1].view(torch.uint8).numpy().tobytes()
+
+
+@pytest.mark.parametrize(
+    ("layout", "release", "is_complete"),
+    [("LBHNC", "0.31.0", True), ("LHBNC", "0.34.0", False), ("LHBNC", "0.35.0", True)],
+)
+def test_whole_rows_of_an_offload_that_missed_heads_are_not_read(layout, release, is_complete):
+    layers = random_layers(MODELS["bfloat16"], KVCacheLayout[layout])
+    assert are_complete(layers, PAGES, release) is is_complete
+
+
+@pytest.mark.parametrize("kernel_blocks", [1, 2])
+def test_whole_rows_of_padded_pages_are_read_unless_those_are_split(kernel_blocks):
+    padded = torch.zeros(kernel_blocks * PAGES, 2, 17, 64)[:, :, :16]
+    assert are_complete([padded], PAGES, None) is (kernel_blocks == 1)
 
 
 @pytest.mark.parametrize(("is_latent", "slots", "replicas"), [(False, 2, 1), (True, 1, 1)])

@@ -13,12 +13,14 @@ from kvorum.client.engines.shared import keyed
 from kvorum.client.engines.shared.keyed import KeyedStore, Value
 from kvorum.client.engines.vllm.formats.key_layout import describe_keys
 from kvorum.client.engines.vllm.formats.row_names import Run
+from kvorum.client.engines.vllm.worker.context import Part
 from kvorum.client.lowlevel.chains import ChainOps
 from kvorum.client.lowlevel.opaque import OpaqueOps
 from kvorum.client.ops.calls import writing_as
 from kvorum.core.audit.stamps import Stamp
 from kvorum.tools.prompts.keys import KeyScheme, PromptKeys
 from tests.integration.support.settling import eventually
+from tests.integration.vllm import fake_engine
 from tests.integration.vllm.fake_engine import rows_of
 from tests.integration.vllm.fakes import PAGE_TOKENS, STATE, FakeRequest
 from tests.integration.vllm.fleets import GROUPS, engines, wait_until_published
@@ -96,6 +98,13 @@ def test_a_failed_read_recomputes_the_hit(start, monkeypatch):
     engine = start()
     store_whole_rows(engine)
     monkeypatch.setattr(KeyedStore, "get", lambda *_: [False])
+    assert [engine.serve_cold(PROMPT) for _ in range(2)] == [0, HIT]
+
+
+def test_those_of_a_layout_that_was_copied_in_part_are_recomputed(start, monkeypatch):
+    monkeypatch.setattr(fake_engine, "Part", lambda *fields: Part(*fields)._replace(cuts=()))
+    engine = start()
+    store_whole_rows(engine)
     assert [engine.serve_cold(PROMPT) for _ in range(2)] == [0, HIT]
 
 

@@ -144,8 +144,8 @@ def check(needs: Mapping[str, str] = NEEDS) -> None:
             raise _unsupported(f"it lacks {', '.join(missing)}")
 
 
-def _release() -> tuple[int, int] | None:
-    match = re.match(r"(\d+)\.(\d+)\.\d", version())  # a build without tags is 0.1.devN
+def _release(text: str | None = None) -> tuple[int, int] | None:
+    match = re.match(r"(\d+)\.(\d+)\.\d", text or version())  # a build without tags is 0.1.devN
     return (int(match[1]), int(match[2])) if match else None
 
 
@@ -313,6 +313,11 @@ def applies_adapters_to_all(vllm_config: Any) -> bool:
 def offloads_pipeline_stages() -> bool:
     """Return whether all pipeline stages agree on the layout of vLLM's offload."""
     return not _missing("v1.kv_cache_interface:KVCacheConfig", "max_stage_bytes_per_block")
+
+
+def offloads_outer_heads(release: str | None) -> bool:
+    """Return whether the offload copies heads that lie outside the pages; None is this release."""
+    return (_release(release) or OLDEST) >= (0, 35)
 
 
 def overlooks_state(vllm_config: Any, scheduler_caches: Any) -> bool:

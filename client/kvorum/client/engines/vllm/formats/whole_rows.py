@@ -97,6 +97,22 @@ def _aligned(size_bytes: int) -> int:
     return -(-size_bytes // mmap.PAGESIZE) * mmap.PAGESIZE
 
 
+def are_complete(tensors: Iterable[Any], pages: int, release: str | None) -> bool:
+    """Return whether the offload of a release of vLLM has copied all KV of such layers.
+
+    It missed the end of a padded page that has several kernel blocks, and all but the first head
+    if the heads lie outside the pages.
+    """
+    for tensor in tensors:
+        kernel_blocks, heads = tensor.shape[0] // pages, tensor.shape[1]
+        if kernel_blocks > 1 and tensor.stride(0) > tensor[0].numel():
+            return False
+        has_outer_heads = heads > 1 and tensor.stride(1) > kernel_blocks * tensor.stride(0)
+        if has_outer_heads and not releases.offloads_outer_heads(release):
+            return False
+    return True
+
+
 def layer_cuts(
     tensors: Mapping[str, Any], pages: int, row_pages: int, shard: tuple[int, int] | None
 ) -> dict[str, LayerCut]:

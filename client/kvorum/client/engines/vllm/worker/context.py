@@ -28,7 +28,7 @@ class Part(NamedTuple):
     Attributes:
         block_pages: the most pages that such a block has.
         formats: the element types of the layers that an audit compares, by their address.
-        cuts: for rows, where a whole row has each layer.
+        cuts: for rows, where a whole row has each layer; none if those must not be read.
     """
 
     pages: Pages

@@ -19,6 +19,7 @@ from kvorum.client.engines.vllm.messages.handshake import Coverage, PageFormat
 from kvorum.client.engines.vllm.model.finite import float_views
 from kvorum.client.engines.vllm.model.page_formats import page_format
 from kvorum.client.engines.vllm.model.precision import audited_layers
+from kvorum.client.engines.vllm.options import Options
 from kvorum.client.engines.vllm.transfer.cpu import CpuPages
 from kvorum.client.engines.vllm.transfer.layout import PageLayout
 from kvorum.client.engines.vllm.transfer.pages import Pages
@@ -116,13 +117,15 @@ def _row_parts(
     rows = row_setup.row_groups(vllm_config, kv_cache_config, offload)
     pages, row_pages = kv_cache_config.num_blocks, offload.cache.blocks_per_chunk
     tensors = {name: layers[name].tensor for x in offload.groups for name in x.layer_names}
-    cuts = whole_rows.layer_cuts(tensors, pages, row_pages, shard)
+    cuts = {}
+    if whole_rows.are_complete(tensors.values(), pages, Options.of(vllm_config).compatible_release):
+        cuts = whole_rows.layer_cuts(tensors, pages, row_pages, shard)
     for reused in offload.groups:
         group = groups[reused.group_id]
         distinct: dict[int, _Layer] = {}  # layers may share their KV
         for name in reused.layer_names:
             layer = _with_checks(vllm_config, group, layers[name])
-            distinct.setdefault(layer.tensor.data_ptr(), layer._replace(cut=cuts[name]))
+            distinct.setdefault(layer.tensor.data_ptr(), layer._replace(cut=cuts.get(name)))
         own = [*distinct.values()]
         block_pages = row_pages * pack_rows(rows[reused.group_id])
         for some in _by_head(own) if shard and own else [own]:

@@ -124,7 +124,7 @@ def _fetch_whole_rows(
     deadline: float,
 ) -> int:
     values, place, client = blocks.segment.blocks, context.whole_row_place, context.client.result()
-    if not isinstance(values, RowValues) or place is None:
+    if not isinstance(values, RowValues) or place is None or not blocks.part.cuts:
         return 0
     return whole_rows.read_part(
         KeyedStore(context.settings, client.fingerprint, values.tokens, client),
