@@ -37,11 +37,17 @@ def map_counts(path: Path) -> NDArray[np.int64]:
 
 
 class Chunk(NamedTuple):
-    """A request's share of a step: it computes `tokens[start:]`, and has its KV in `pages`."""
+    """A request's share of a step: the tokens from `start` to `end`, and its pages in one group."""
 
-    tokens: NDArray[np.int32]
+    digests: Words
     start: int
+    end: int
     pages: Sequence[int]
+
+    @classmethod
+    def of(cls, tokens: NDArray[np.int32], start: int, pages: Sequence[int] = ()) -> Chunk:
+        """Return the chunk that computes `tokens[start:]`."""
+        return cls(_page_digests(tokens), start, len(tokens), pages)
 
 
 def _finite(words: Words) -> Words:
@@ -68,8 +74,7 @@ class MarkedKv:
     def step(self, chunks: Mapping[str, Chunk]) -> Counts:
         """Check the cached pages of requests that start or resume, and mark the computed ones."""
         computed = checked = wrong = 0
-        for request, (tokens, start, pages) in chunks.items():
-            digests = _page_digests(tokens)
+        for request, (digests, start, end, pages) in chunks.items():
             first = start // PAGE_TOKENS
             if first and self._previous_ends.get(request) != start:
                 begin = max(start - self._window + 1, 0) // PAGE_TOKENS if self._window else 0
@@ -80,8 +85,8 @@ class MarkedKv:
             written = np.array(pages[first : len(digests)])
             for layer, marks in zip(self._layers, self._marks(digests[first:]), strict=True):
                 layer[written] = marks
-            computed += len(tokens) - start
-        self._previous_ends = {request: len(chunk.tokens) for request, chunk in chunks.items()}
+            computed += end - start
+        self._previous_ends = {request: chunk.end for request, chunk in chunks.items()}
         return Counts(computed, checked, wrong)
 
     def _marks(self, digests: Words) -> Words:
@@ -127,19 +132,23 @@ def install(counts_path: Path, tokens_per_s: float, step_tokens: int) -> None:
             layers = [cache.view(len(cache), -1).view(torch.uint64).numpy() for cache in caches]
             return MarkedKv(layers, group.kv_cache_spec.sliding_window or 0)
 
-        def _chunks(self, group: int) -> dict[str, Chunk]:
+        def _chunks(self) -> dict[str, Chunk]:
             batch, chunks = self.input_batch, {}
             lengths = np.diff(self.query_start_loc.np)
             for row, request in enumerate(batch.req_ids):
                 start = int(batch.num_computed_tokens_cpu[row])
                 tokens = batch.token_ids_cpu[row, : start + lengths[row]]
-                chunks[request] = Chunk(tokens, start, self.requests[request].block_ids[group])
+                chunks[request] = Chunk.of(tokens, start)
             return chunks
 
         def _model_forward(self, positions: torch.Tensor, **_: object) -> torch.Tensor:
             step_s = (step_tokens + len(positions)) / tokens_per_s
             end_s = time.monotonic() + step_s
-            steps = [kv.step(self._chunks(group)) for group, kv in enumerate(self._groups)]
+            chunks, steps = self._chunks(), []
+            for group, kv in enumerate(self._groups):
+                for request, chunk in chunks.items():
+                    chunks[request] = chunk._replace(pages=self.requests[request].block_ids[group])
+                steps.append(kv.step(chunks))
             counts[:] += Counts(
                 steps[0].computed_tokens,
                 sum(step.checked_pages for step in steps),

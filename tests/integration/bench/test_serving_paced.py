@@ -32,7 +32,7 @@ def compute(tokens=TOKENS, splits=()):
     memory = np.zeros(CACHE_SHAPE, np.uint64)
     kv = MarkedKv(memory)
     for start, end in itertools.pairwise([0, *splits, len(tokens)]):
-        assert kv.step({"a": Chunk(tokens[:end], start, range(4))}) == Counts(end - start, 0, 0)
+        assert kv.step({"a": Chunk.of(tokens[:end], start, range(4))}) == Counts(end - start, 0, 0)
     return memory[:, :3]
 
 
@@ -40,7 +40,7 @@ def wrong_after_restoring(pages):
     memory = np.zeros(CACHE_SHAPE, np.uint64)
     kv = MarkedKv(memory)
     memory[:, [6, 2, 5]] = pages
-    counts = kv.step({"b": Chunk(TOKENS, 3 * PAGE_TOKENS, [6, 2, 5, 0])})
+    counts = kv.step({"b": Chunk.of(TOKENS, 3 * PAGE_TOKENS, [6, 2, 5, 0])})
     assert (counts.computed_tokens, counts.checked_pages) == (5, 3)
     return counts.wrong_pages
 
@@ -56,9 +56,9 @@ def test_pages_are_finite_and_independent_of_chunking():
 def test_only_the_pages_of_a_window_are_checked(damaged_page, wrong_pages):
     memory = np.zeros(CACHE_SHAPE, np.uint64)
     kv = MarkedKv(memory, window=2 * PAGE_TOKENS)
-    kv.step({"a": Chunk(TOKENS, 0, range(4))})
+    kv.step({"a": Chunk.of(TOKENS, 0, range(4))})
     memory[:, damaged_page] = compute()[:, damaged_page]  # the same tokens in another group
-    assert kv.step({"b": Chunk(TOKENS, 3 * PAGE_TOKENS, range(4))}) == Counts(5, 2, wrong_pages)
+    assert kv.step({"b": Chunk.of(TOKENS, 3 * PAGE_TOKENS, range(4))}) == Counts(5, 2, wrong_pages)
 
 
 def test_swapped_pages_and_layers_are_wrong():
