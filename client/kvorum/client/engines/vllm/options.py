@@ -55,6 +55,13 @@ class Options(ConnectorSettings):
         """Parse the options; raises `InvalidArgumentError`."""
         extra: Mapping[str, Any] = vllm_config.kv_transfer_config.kv_connector_extra_config or {}
         given = {str(name).replace("-", "_"): value for name, value in extra.items()}
+        if removed := sorted(given.keys() & {"route", "cpu_bytes_to_use"}):
+            raise InvalidArgumentError(
+                f"Kvorum no longer has the option {removed[0]!r}",
+                field=removed[0],
+                hint="remove cpu_bytes_to_use, and replace route by format: blocks for direct, "
+                "and rows for tier",
+            )
         release = _parse_release(given.pop("compatible_release", None))
         return replace(cls.parse(given), compatible_release=release)
 

@@ -36,8 +36,8 @@ def test_options_are_parsed(given, name, expected):
         ({"format": "blocks", "canonical_layout": True}, "with canonical_layout"),
         ({"compatible_release": 0.40}, "invalid vLLM release"),
         ({"formt": "rows"}, "did you mean format"),
-        ({"route": "tier"}, "unknown"),
-        ({"cpu_bytes_to_use": 1}, "unknown"),
+        ({"route": "tier"}, "replace route by format"),
+        ({"cpu_bytes_to_use": 1}, "remove cpu_bytes_to_use"),
         ({"endpoint": "a:1"}, "did you mean endpoints"),
     ],
 )
