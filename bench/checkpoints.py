@@ -23,6 +23,7 @@ from kvorum.client.engines.vllm.formats.row_pages import RowModel
 from kvorum.client.engines.vllm.formats.row_saves import RowSaves
 from kvorum.client.engines.vllm.formats.stored_rows import StoredRows
 from kvorum.client.engines.vllm.request_state import Lookup, RequestState
+from tests import machine_lock
 
 _FULL: Final = 0
 _SPARSE: Final = 1
@@ -236,4 +237,5 @@ def main(path: Path, models: Sequence[str], cache_gib: int, *, as_json: bool) ->
 
 
 if __name__ == "__main__":
+    machine_lock.acquire()
     main()
