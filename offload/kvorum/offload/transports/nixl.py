@@ -9,6 +9,7 @@ This uses NIXL's bindings directly, because its Python wrapper makes an idle nod
 from __future__ import annotations
 
 import contextlib
+import importlib.util
 import logging
 import mmap
 import os
@@ -24,7 +25,11 @@ from kvorum.core.errors import DeadlineError, UnavailableError, install_hint
 from kvorum.offload.transports.protocol import INTERFACE_VERSION, READ_BYTES_MAX, Region
 
 try:
-    from nixl_cu12 import _bindings as nixl
+    # A process can load only one build, and vLLM loads the one that the package nixl selects.
+    if importlib.util.find_spec("nixl") is None:
+        from nixl_cu12 import _bindings as nixl
+    else:
+        nixl = importlib.import_module("nixl._bindings")
 except ImportError as error:
     raise UnavailableError(
         f"the transport nixl is not installed: {error}",
