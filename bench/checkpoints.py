@@ -155,7 +155,9 @@ class Engine:
 
     def _checkpoints(self, prompt_tokens: int, leading_rows: int, hit_tokens: int) -> list[int]:
         grid, window = self._grid, self._grid.window(hit_tokens)
-        found = StoredRows(grid, {}, {_FULL: leading_rows}, windows={hit_tokens: window})
+        packed_rows = leading_rows - leading_rows % self._pack_rows
+        found = StoredRows(grid, {}, {_FULL: leading_rows}, {_FULL: packed_rows})
+        found.windows = {hit_tokens: window}
         found.sparse = {row: [] for row in window}
         self._request.num_prompt_tokens = prompt_tokens + 1  # the trace omits its last tokens
         self._state.lookup = Lookup(found, _UNUSED, 0.0, 0, _UNUSED)

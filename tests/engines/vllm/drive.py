@@ -218,7 +218,7 @@ def check_packs(model, endpoint):
         side.load_policy.break_even.observe_prefill(640, 60.0)  # stamps take no time
         cached += engine.collect([prompt[:length]])
         found = side.finder.find(prompt[:length], KeyExtras())
-        is_packed &= [*map(found.packed, found.leading)] == [length // BLOCK * 8]
+        is_packed &= [*map(found.packed, found.leading)] == [length // 512 * 32]
         engine.close()
     sys.stderr.write(f"cached tokens with packs: {cached}\n")
     return is_packed and cached == [0, 688, 704, 992, 1488]

@@ -17,7 +17,7 @@ from typing import NamedTuple
 
 from kvorum.client import KeyExtras
 from kvorum.client.engines.shared.settings import ConnectorSettings
-from kvorum.client.engines.vllm.formats.row_names import RowGrid, RowGroup, part_names
+from kvorum.client.engines.vllm.formats.row_names import Row, RowGrid, RowGroup, Run, part_names
 from kvorum.client.lowlevel.opaque import OpaqueBlock, OpaqueOps
 from kvorum.tools.bench.certificates import Certificates
 from kvorum.tools.local.cluster import LocalCluster, LocalSettings
@@ -75,10 +75,20 @@ class TinyServer(VllmServer):
 
 
 def row_parts(prompt, block_tokens, number, part=0):
-    """Return the name of one part of a row, in each of the two groups of a small model."""
-    groups = dict.fromkeys((0, 1), RowGroup(block_tokens, is_sparse=True, extra_rows=0))
-    names = RowGrid(groups).names(prompt, KeyExtras()).values()
-    return part_names([group[number] for group in names], part)
+    """Return the name of one part of a row's run, for each of the two groups of a small model.
+
+    It is not known which has full attention, so a row in a whole pack has that name in both.
+    """
+    names = []
+    for full in (0, 1):
+        groups = {at: RowGroup(block_tokens, is_sparse=at != full, extra_rows=0) for at in (0, 1)}
+        grid = RowGrid(groups)
+        rows = grid.names(prompt, KeyExtras())
+        row = Row(full, number % len(rows[full]))
+        pack = grid.pack_of(row)
+        run = pack if pack.last.number < len(rows[full]) else Run(*row, 1)
+        names.append(run.name(rows))
+    return part_names(names, part)
 
 
 class Stored:

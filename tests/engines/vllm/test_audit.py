@@ -187,6 +187,7 @@ def test_each_layout_compares_all_attention_layers(cluster, tmp_path, kind, opti
         start(model, cluster, options, **family.arguments | arguments) as engine,
     ):
         patch.setattr(row_audit, "_PROMPTS_PER_START", 1)
+        patch.setattr(row_audit, "_PROMPTS_PER_STATE", 1)
         intercept(patch, "record", lambda *x, **_: layers.extend(x[-1]), Auditor)
         cold = engine.generate(prompt, max_tokens=1)
         engine.generate(tokens(1000, "leaves other bytes in the pages"))

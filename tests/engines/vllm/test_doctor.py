@@ -166,9 +166,13 @@ def copy_first_block(settings, source, target):
 
 @pytest.mark.parametrize("kind", ["llama", "gemma3_text"])
 def test_fails_if_one_stored_block_has_other_kv(settings, tmp_path, capfd, monkeypatch, kind):
+    blocks = 1 if kind == "llama" else 4  # a pack
+
     def before_the_restart(text):
         if text.startswith("restarting"):
-            source, target = (prompt(x, 1, BLOCK_TOKENS)[:BLOCK_TOKENS] for x in (1, 10))
+            source, target = (
+                prompt(x, blocks, BLOCK_TOKENS)[: blocks * BLOCK_TOKENS] for x in (1, 10)
+            )
             copy_first_block(settings, source, target)
 
     monkeypatch.setattr(command, "_progress", before_the_restart)

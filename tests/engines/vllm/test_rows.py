@@ -34,8 +34,8 @@ def stored_rows(engine, prompt):
 
 
 def delete_row(engine, prompt, row):
-    name = stored_rows(engine, prompt).names[row.group][row.number]
-    assert OpaqueOps(engine.client).delete(part_names([name], 0))
+    found = stored_rows(engine, prompt)
+    assert OpaqueOps(engine.client).delete(part_names([found.run_of(row).name(found.names)], 0))
 
 
 def evict_all(engine, monkeypatch):
@@ -152,7 +152,7 @@ class TestRequests:
         sizes = []
         intercept_stores(monkeypatch, lambda x, blocks: sizes.extend([x.block_pages] * len(blocks)))
         engine.generate(tokens(1100, "packs"))
-        assert Counter(sizes) == {4: 8, 1: 2 + 4}
+        assert Counter(sizes) == {16: 2, 1: 2 + 4}
 
     def test_the_next_turn_completes_the_last_pack(self, engine):
         prompt = tokens(900, "next turn")
@@ -161,7 +161,7 @@ class TestRequests:
         assert output.cached_tokens == 320
         output.assert_equals(engine.recompute(prompt))
         found = stored_rows(engine, prompt)
-        assert (found.packed(attention_group(engine)), found.restorable(899)) == (28, 896)
+        assert (found.packed(attention_group(engine)), found.restorable(899)) == (16, 896)
 
     def test_a_shorter_prompt_loads_a_part_of_a_pack(self, engine):
         prompt = tokens(512, "part of a pack")
@@ -171,14 +171,14 @@ class TestRequests:
         warm.assert_equals(cold)
 
     def test_a_removal_deletes_the_single_rows_behind_a_pack(self, engine):
-        prompt, rows = tokens(900, "hidden rows"), engine.scheduler.finder
-        engine.generate(prompt[:330])
+        prompt, rows = tokens(1100, "hidden rows"), engine.scheduler.finder
+        engine.generate(prompt[:650])
         engine.generate(prompt)
         found = stored_rows(engine, prompt)
-        assert stored_rows(engine, prompt[:330]).tokens == 320
+        assert stored_rows(engine, prompt[:650]).tokens == 640
         blocks = engine.scheduler.finder.list_blocks(found, 0)
-        engine.scheduler.auditor.link.delete(blocks, range(blocks.index_at(256), len(blocks.keys)))
-        eventually(lambda: rows.find(prompt[:330], KeyExtras()).tokens == 256)
+        engine.scheduler.auditor.link.delete(blocks, range(blocks.index_at(512), len(blocks.keys)))
+        eventually(lambda: rows.find(prompt[:650], KeyExtras()).tokens == 512)
 
     def test_a_warm_engine_stores_a_shared_prefix_that_ends_inside_a_pack(
         self, engine, monkeypatch
@@ -217,7 +217,7 @@ class TestRequests:
         for warm, expected in zip(engine.generate_all(prompts), cold, strict=True):
             assert warm.cached_tokens == 512
             warm.assert_equals(expected)
-        assert len(loaded) == 512 // 128 + 128 // 32  # the packs, and the rows of one window
+        assert len(loaded) == 1 + 128 // 32  # the pack, and the rows of one window
         assert sorted(saved) == sorted(loaded)
 
     def test_preempted_requests_resume(self, engine, monkeypatch):

@@ -250,13 +250,13 @@ class Rank(Connector):
 
     def _open_worker(self, session):
         formats = {layer.address: layer.numbers for layer in self.kv.layout.layers}
-        (_, row_pages), size = rows_of(self._groups, 1), PAGE_BYTES // LAYERS
+        (layout, row_pages), size = rows_of(self._groups, 1), PAGE_BYTES // LAYERS
         cuts = [
             LayerCut(at * row_pages * size, (row_pages, size), (size, 1)) for at in range(LAYERS)
         ]
         parts = {
-            at: [Part(self.kv, BLOCK // PAGE_TOKENS if kind == FULL else 1, formats, cuts)]
-            for at, kind in enumerate(self._groups)
+            at: [Part(self.kv, rows * row_pages, formats, cuts)]
+            for at, rows in layout.grid().pack_rows.items()
         }
         return Worker(self._options, parts, session, Position(0, self._shard), self._shard)
 
@@ -434,7 +434,7 @@ def _open_rows(session, groups, retention_tokens, rank_hosts):
     layout, row_pages = rows_of(groups, ranks, replicas)
     model = RowModel(
         row_pages,
-        block_bytes=BLOCK // PAGE_TOKENS * PAGE_BYTES,
+        block_bytes=layout.grid().pack_tokens // PAGE_TOKENS * PAGE_BYTES,
         state_groups={at for at in indices if groups[at] == STATE},
         audited_groups=set(indices),
         retention_tokens=retention_tokens,

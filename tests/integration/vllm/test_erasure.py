@@ -24,6 +24,7 @@ from tests.integration.vllm.fakes import FakeRequest
 SYSTEM = tokens(256, "system")
 HIT = 512
 UNSAVED = {"kv_transfer_params": {"kvorum": {"save": False}}}
+pytestmark = pytest.mark.usefixtures("short_packs")
 on_windows = pytest.mark.parametrize("start", ["windows"], indirect=True)
 on_blocks = pytest.mark.parametrize("start", ["blocks"], indirect=True)
 

@@ -17,6 +17,7 @@ from tests.integration.vllm.fleets import engines, wait_until_published
 PROMPT = tokens(700)
 STORED = 640
 """Only whole packs are announced."""
+pytestmark = pytest.mark.usefixtures("short_packs")
 
 
 @pytest.fixture

@@ -218,12 +218,23 @@ class TestFaultyWriter:
     @on_windows
     def test_a_deleted_pack_takes_the_single_rows_behind_it(self, fleet):
         engine = fleet.start()
-        for end in (330, 700):
-            engine.serve(CHATS[0][:end])
-        blocks = stored(engine, CHATS[0])
-        engine.side.auditor.link.delete(blocks, range(blocks.index_at(256), len(blocks.keys)))
-        left = stored(engine, CHATS[0][:330])
-        assert left.ends[left.is_chained].max() == 256
+        prompt = tokens(1_100, "conversation")
+        for end in (700, 1_100):
+            engine.serve(prompt[:end])
+        blocks = stored(engine, prompt)
+        engine.side.auditor.link.delete(blocks, range(blocks.index_at(512), len(blocks.keys)))
+        left = stored(engine, prompt[:700])
+        assert left.ends[left.is_chained].max() == 512
+
+    @on_windows
+    def test_a_removed_single_row_takes_the_pack_that_hides_it(self, fleet):
+        writer, prompt = fleet.start(), tokens(1_100, "conversation")
+        writer.serve(prompt[:1_000])
+        blocks = stored(writer, prompt[:1_000])
+        at = blocks.index_at(528)
+        writer.serve(prompt)
+        fleet.remove((int(blocks.ids[at]), 0, int(blocks.short_keys[at]), 528))
+        assert fleet.start().serve(prompt) <= 512
 
     @on_blocks
     def test_a_running_audit_replaces_the_blocks_that_it_deletes(self, fleet):
@@ -299,7 +310,7 @@ class TestUnrelatedRemoval:
         fleet.remove_unrelated()
         blocks = stored(engine, CHATS[0])
         engine.side.auditor.link.delete(blocks.without(range(1, len(blocks.keys))), [0])
-        fleet.start().serve(SYSTEM[:129])
+        fleet.start().serve(CHATS[0][:513])
         assert stored(engine, CHATS[0]).epochs[0] == 1
         assert fleet.start().serve(CHATS[0]) == HIT
 

@@ -1,6 +1,6 @@
 """Rows on host nodes: what is saved, what is restored, and what must never be saved.
 
-The engine checks all KV that a request uses. Rows have 16 tokens, packs 128 and windows 128.
+The engine checks all KV that a request uses. Rows have 16 tokens, packs 512 and windows 128.
 """
 
 import contextlib
@@ -11,6 +11,7 @@ from collections import Counter
 import pytest
 
 from kvorum.client import KeyExtras
+from kvorum.client.engines.shared.audit import sampler
 from kvorum.client.engines.shared.settings import process_metrics
 from kvorum.client.engines.vllm.formats import row_audit
 from kvorum.client.engines.vllm.formats.row_names import Run, part_names
@@ -19,6 +20,7 @@ from kvorum.client.engines.vllm.waiting import prefetch
 from kvorum.client.engines.vllm.worker import loads, stored
 from kvorum.client.lowlevel.chains import ChainOps
 from kvorum.client.lowlevel.opaque import OpaqueOps
+from kvorum.client.ops.remote_hits import RemoteHits
 from kvorum.core.status.supply import Source
 from tests.integration.support.settling import eventually
 from tests.integration.support.stray_writes import flip
@@ -30,9 +32,9 @@ from tests.integration.vllm.test_blocks import serve_with_sources
 PROMPT = tokens(700)
 HIT = 688
 FULL, SPARSE = 0, 1
-PROMPT_RUNS = {(FULL, 8): 5, (FULL, 1): 3, (SPARSE, 1): 8}
+PROMPT_RUNS = {(FULL, 32): 1, (FULL, 1): 11, (SPARSE, 1): 8}
 """By group and pages: the packs, their tail and a window."""
-PACK, TAIL, LAST_SPARSE = Run(FULL, 16, 8), Run(FULL, 41, 1), Run(SPARSE, 42, 1)
+PACK, TAIL, LAST_SPARSE = Run(FULL, 0, 32), Run(FULL, 41, 1), Run(SPARSE, 42, 1)
 sparse_kinds = pytest.mark.parametrize("kind", ["windows", "state"])
 
 
@@ -147,20 +149,32 @@ class TestHits:
         assert engine.serve(PROMPT, lora_request=lora()) == 0
 
     @sparse_kinds
-    def test_a_shared_prefix_hits_once_a_second_prompt_has_stored_its_end(self, start):
-        engine, prompts = start(), [tokens(600, "system") + tokens(400, at) for at in range(3)]
-        assert [engine.serve_cold(prompt) for prompt in prompts] == [0, 0, 512]
+    def test_a_shared_prefix_hits_once_a_second_prompt_has_stored_its_end(self, start, kind):
+        engine, prompts = start(), [tokens(700, "system") + tokens(400, at) for at in range(4)]
+        third = HIT if kind == "windows" else 640
+        assert [engine.serve_cold(prompt) for prompt in prompts] == [0, 0, third, HIT]
+
+    @sparse_kinds
+    def test_the_next_turn_has_only_two_lookups_with_a_miss(self, start, monkeypatch):
+        """Each of those makes the host node search the cluster."""
+        engine, prompt = start(), tokens(1_100)
+        for length in (600, 650):
+            engine.serve_cold(prompt[:length])
+        searches = record_calls(monkeypatch, RemoteHits, "extend_blocking", lambda *_: None)
+        assert engine.stored(prompt).restorable(1_099) == 640
+        assert len(searches) == 2
 
     @pytest.mark.parametrize(
         ("kind", "retention_tokens", "hit"),
-        [("windows", 0, 0), ("windows", 256, 256), ("windows", None, 384), ("state", None, 400)],
+        [("windows", 0, 0), ("windows", 256, 256), ("windows", None, 512), ("state", None, 560)],
     )
     def test_a_branch_hits_at_a_checkpoint_of_the_retention_interval(
         self, start, retention_tokens, hit
     ):
         engine = start(retention_tokens=retention_tokens, step_tokens=80)
         engine.serve(PROMPT)
-        assert engine.serve_cold(PROMPT[:450] + tokens(100, "branch")) == hit
+        shared = 450 if retention_tokens else 570
+        assert engine.serve_cold(PROMPT[:shared] + tokens(100, "branch")) == hit
 
     @pytest.mark.parametrize("kind", ["only windows"])
     def test_a_model_with_only_windows_stores_only_the_last(self, start, saved):
@@ -185,6 +199,8 @@ class TestHits:
     )
     def test_an_audit_compares_the_end_of_a_hit(self, start, monkeypatch, result):
         monkeypatch.setattr(row_audit, "_PROMPTS_PER_START", 1)
+        monkeypatch.setattr(row_audit, "_PROMPTS_PER_STATE", 1)
+        monkeypatch.setattr(sampler, "_HITS_PER_AUDIT", 0)
         start().serve(PROMPT)
         reader, before = start(), metric("audits", result=result)
         if result == "difference":
@@ -192,6 +208,30 @@ class TestHits:
         reader.side.auditor.policy.admit = lambda *_, **__: True
         assert reader.serve(PROMPT) == HIT - 128
         assert metric("audits", result=result) == before + 1
+
+    @pytest.mark.parametrize("kind", ["state"])
+    def test_an_audit_notices_wrong_kv_in_an_eighth_of_a_pack(self, start):
+        writer, before = start(step_tokens=448), metric("audits", result="difference")
+        request = writer.add(PROMPT[:513])
+        writer.step_until(lambda: request.num_computed_tokens)
+        writer.ranks[0].weights = "damaged"
+        writer.settle()
+        reader = start()
+        reader.side.auditor.policy.admit_whole = lambda *_, **__: True
+        assert reader.serve(PROMPT[:513]) == 0
+        assert metric("audits", result="difference") == before + 1
+
+    def test_an_audit_waits_for_a_hit_with_a_checkpoint_just_before_its_end(
+        self, start, monkeypatch
+    ):
+        writer, prompts = start(), [tokens(700, at) for at in range(8)]
+        for prompt in prompts:
+            writer.serve(prompt[:330])
+            writer.serve(prompt)
+        monkeypatch.setattr(sampler, "_HITS_PER_AUDIT", 0)
+        reader = start()
+        reader.side.auditor.policy.admit = lambda count, **_: count < HIT
+        assert {reader.serve(prompt) for prompt in prompts} == {HIT, HIT - 128}
 
     @sparse_kinds
     def test_a_sibling_sees_no_attention_pages_before_their_window_or_state(self, start, block):
@@ -235,7 +275,7 @@ class TestSaves:
         engine, cached = start(step_tokens=200), []
         for length in (330, 340, 700, 700):
             cached.append(engine.serve_cold(PROMPT[:length]))
-            assert engine.stored(PROMPT[:length]).packed(FULL) == length // 128 * 8
+            assert engine.stored(PROMPT[:length]).packed(FULL) == length // 512 * 32
         assert cached == [0, 320, 336, HIT]
 
     def test_a_prompt_that_ends_with_a_pack_loads_a_part_of_it(self, start):
@@ -266,6 +306,12 @@ class TestSaves:
         engine.settle()
         assert engine.serve_cold(PROMPT[:330]) == 320
 
+    def test_reusing_only_the_start_of_a_deleted_pack_counts_as_reusing_it(self, start):
+        engine = start()
+        engine.serve(PROMPT)
+        OpaqueOps(engine.side.client).delete(part_name(engine, PACK))
+        assert engine.side.finder.deleted_end(engine.stored(PROMPT)) == 128
+
     def test_a_shorter_prompt_keeps_the_pins_of_a_window_that_overlaps_its_own(self, start):
         engine = start(request_params=True)
         engine.serve(PROMPT, kv_transfer_params={"kvorum": {"name": "a"}})
@@ -286,17 +332,17 @@ class TestWrongKv:
         engine.fail_next_prefill()
         engine.abort(request)
         engine.settle()
-        assert engine.stored(PROMPT).tokens <= 256
+        assert engine.stored(PROMPT).tokens == 0
         assert engine.serve(PROMPT) == 0
         assert engine.serve_cold(PROMPT) == HIT
 
     @sparse_kinds
     def test_nothing_from_a_non_finite_page_of_one_rank_on_is_found(self, start):
         engine = start(2, step_tokens=256)
-        engine.ranks[1].non_finite_from = 300
+        engine.ranks[1].non_finite_from = 600
         engine.serve(PROMPT)
         found = engine.stored(PROMPT)
-        assert (found.tokens, found.restorable(HIT)) == (256, 0)
+        assert (found.tokens, found.restorable(HIT)) == (592, 0)
         engine.ranks[1].non_finite_from = None
         assert [engine.serve_cold(PROMPT) for _ in range(2)] == [0, HIT]
 
@@ -310,13 +356,13 @@ class TestWrongKv:
         assert [healthy.serve_cold(PROMPT) for _ in range(2)] == [0, HIT]
 
     def test_pages_that_a_preempted_request_has_not_written_are_not_saved(self, start):
-        engine = start(step_tokens=256)
+        engine = start(step_tokens=512)
         request = engine.add(PROMPT)
         engine.step_until(lambda: request.num_computed_tokens)
         engine.preempt(request)
         engine.abort(request)
         engine.settle()
-        assert engine.stored(PROMPT).tokens == 256
+        assert engine.stored(PROMPT).tokens == 512
 
 
 class TestFaults:

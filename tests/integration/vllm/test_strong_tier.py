@@ -79,9 +79,9 @@ def test_a_block_that_audits_removed_is_deleted_with_those_after_it(start, monke
     engine = start()
     engine.serve_cold(PROMPT)
     blocks = stored(engine, PROMPT)
-    at = blocks.index_at(256)
+    at = blocks.index_at(512)
     wrong = Opinion(
-        Comparison.DIFFERS, int(blocks.ids[at]), 0, int(blocks.short_keys[at]), 256, 384
+        Comparison.DIFFERS, int(blocks.ids[at]), 0, int(blocks.short_keys[at]), 512, 128
     )
     reporter = Auditor(engine.side.client)
     for witness in (1, 2):
@@ -89,8 +89,8 @@ def test_a_block_that_audits_removed_is_deleted_with_those_after_it(start, monke
         reporter.client.run(reporter.calls.report(Report(witness, "witness", (wrong,))))
     reporter.report(1)
     eventually(lambda: engine.side.auditor.link.ledger.epoch, "the removal")
-    assert engine.serve_cold(PROMPT) <= 256
-    later = {int(x) for x, end in zip(blocks.ids, blocks.ends, strict=True) if end > 256}
+    assert engine.serve_cold(PROMPT) <= 512
+    later = {int(x) for x, end in zip(blocks.ids, blocks.ends, strict=True) if end > 512}
     assert later.isdisjoint(stored(engine, PROMPT).ids.tolist())
 
 

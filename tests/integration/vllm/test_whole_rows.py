@@ -41,7 +41,7 @@ def start(kind, shared_cluster, monkeypatch):
 
 def store_whole_rows(engine):
     """Store `PROMPT` with an engine's KV. A row has each rank's layers, and a pack its rows."""
-    client, grid = engine.side.client, engine.side.finder.store.grid
+    client, grid = engine.side.client, engine.side.finder.store.whole.grid
     names, kinds = grid.names(PROMPT, KeyExtras()), engine.scheduler.kv_cache_manager.groups
     by_rank = [rank.expected_kv(FakeRequest(PROMPT), HIT) for rank in engine.ranks]
 
@@ -119,7 +119,7 @@ def test_they_are_audited(start, result):
     assert metric("audits", result=result) == before + 1
 
 
-@pytest.mark.parametrize("saved_tokens", [384, HIT])
+@pytest.mark.parametrize("saved_tokens", [512, HIT])
 def test_a_removal_of_either_copy_takes_the_other(start, saved_tokens):
     engine = start()
     store_whole_rows(engine)
@@ -127,8 +127,8 @@ def test_a_removal_of_either_copy_takes_the_other(start, saved_tokens):
     found = engine.stored(PROMPT)
     assert bool(found.as_parts) == (saved_tokens < 640)
     blocks = engine.side.finder.list_blocks(found, 0)
-    engine.side.auditor.link.delete(blocks, range(blocks.index_at(256), len(blocks.keys)))
-    eventually(lambda: engine.stored(PROMPT).tokens == 256)
+    engine.side.auditor.link.delete(blocks, range(blocks.index_at(512), len(blocks.keys)))
+    eventually(lambda: engine.stored(PROMPT).tokens == 512)
 
 
 def test_the_commands_find_them_with_either_key_layout_and_their_pin_stays(start, shared_cluster):

@@ -164,11 +164,13 @@ class HitBlocks:
 
     def _start_over(self, finding: Finding) -> int | None:
         """Return the start of the block that hides a finding's, if the hit has one."""
-        is_short = finding.tokens < limits.BLOCK_TOKENS_DEFAULT
-        if not (is_short and finding.key in _short(self.hidden_keys(finding.first_token))):
+        over = np.flatnonzero(self.is_chained & (self.ends > finding.first_token))
+        if not len(over):
             return None
-        is_over = self.is_chained & (self.ends > finding.first_token)
-        return int(self.starts[is_over][0]) if is_over.any() else None
+        start, end = int(self.starts[over[0]]), int(self.ends[over[0]])
+        is_short = finding.tokens < max(end - start, limits.BLOCK_TOKENS_DEFAULT)
+        is_hidden = is_short and finding.key in _short(self.hidden_keys(finding.first_token))
+        return start if is_hidden else None
 
     def _replacement_epochs(self, ledger: Ledger) -> _Column:
         """Return, for each block, the latest removal that may have replaced a block before it.

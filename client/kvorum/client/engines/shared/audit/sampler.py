@@ -72,6 +72,17 @@ class AuditPolicy:
         """Whether the recent audits differed repeatedly."""
         return sum(self._differences) >= DIFFERENCES_MAX
 
+    @property
+    def is_urgent(self) -> bool:
+        """Whether an audit should not wait for a later hit."""
+        differences = [*self._differences]  # a copy, because lookups call this in their threads
+        return self.mode is AuditMode.DOCTOR or 0 < sum(differences) < DIFFERENCES_MAX
+
+    @property
+    def is_due(self) -> bool:
+        """Whether `admit` may take the next hit."""
+        return self.is_urgent or self._short.hits >= _HITS_PER_AUDIT
+
     def observe_hit(self, tokens: int) -> None:
         """Record that a request runs with `tokens` restored tokens."""
         for budget in (self._short, self._whole):
@@ -84,8 +95,7 @@ class AuditPolicy:
         """Return whether to compute the last `tokens` of a hit, and if so charge for them."""
         if self.mode is AuditMode.DOCTOR:
             return is_marked
-        is_confirming = any(self._differences) and not self.has_failed
-        if self._short.hits < _HITS_PER_AUDIT and not is_confirming:
+        if not self.is_due:
             return False
         price = _RESTORED_PER_COMPUTED * tokens
         if not self._short.spend(price, is_new):

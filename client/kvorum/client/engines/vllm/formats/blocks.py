@@ -68,7 +68,13 @@ class BlockFormat:
 
     # Lookups.
 
-    def find(self, tokens: list[int], extras: KeyExtras, budget_s: float | None = None) -> Hit:
+    def find(
+        self,
+        tokens: list[int],
+        extras: KeyExtras,
+        budget_s: float | None = None,
+        load_tokens: int | None = None,
+    ) -> Hit:
         return unmetered(self.client.lookup(tokens, extras=extras, budget_s=budget_s))
 
     def extent(self, found: Hit, usable_tokens: int) -> tuple[int, int]:

@@ -11,6 +11,7 @@ import msgspec
 
 from kvorum.client.engines.vllm.formats.row_names import RowGrid, RowGroup
 from kvorum.client.engines.vllm.formats.row_store import RowStore, WholeRowStore
+from kvorum.client.engines.vllm.formats.whole_rows import PACK_TOKENS
 from kvorum.client.lowlevel.opaque import OpaqueOps
 from kvorum.core import limits
 from kvorum.core.errors import FingerprintError
@@ -38,15 +39,16 @@ class RowLayout(msgspec.Struct, frozen=True):
         if self.parts and self.parts.keys() != self.groups.keys():
             raise ValueError("its parts are not those of its groups")
 
-    def grid(self) -> RowGrid:
-        """Return its rows."""
+    def grid(self, *, is_whole: bool = False) -> RowGrid:
+        """Return its rows, or with `is_whole` its whole rows, which have other packs."""
         groups = {index: RowGroup(*group) for index, group in self.groups.items()}
-        return RowGrid(groups, self.lookahead, self.windows, self.chunks)
+        pack_tokens = PACK_TOKENS if is_whole or not self.parts else None
+        return RowGrid(groups, self.lookahead, self.windows, self.chunks, pack_tokens)
 
     def store(self, ops: OpaqueOps) -> RowStore:
         """Return its rows in a namespace."""
-        whole = WholeRowStore(ops, self.grid(), self.part_bytes)
-        return RowStore(ops, whole.grid, self.parts, whole) if self.parts else whole
+        whole = WholeRowStore(ops, self.grid(is_whole=True), self.part_bytes)
+        return RowStore(ops, self.grid(), self.parts, whole) if self.parts else whole
 
 
 class KeyLayout(msgspec.Struct, frozen=True):

@@ -1,8 +1,8 @@
 """Chooses where audits of rows start, and which rows they compare.
 
 With windows or recurrent state, vLLM can start only at a checkpoint. So some prompts also have one
-a block before their end. An audit of another prompt has to start earlier, perhaps at its first
-token, and is that much rarer.
+a block before their end, and an audit with windows waits for such a hit. An audit of another prompt
+has to start earlier, perhaps at its first token, and is that much rarer.
 
 The noise of recurrent state is not measured. So its rows are compared only if a faulty writer has
 stored them, and they would otherwise be deleted.
@@ -16,7 +16,7 @@ from typing import Final
 
 from kvorum.client.engines.shared.audit.evidence import Part
 from kvorum.client.engines.shared.audit.hit_blocks import ids_of
-from kvorum.client.engines.vllm.formats.row_names import Row, RowGrid, Run
+from kvorum.client.engines.vllm.formats.row_names import Names, Row, RowGrid, Run
 from kvorum.client.engines.vllm.formats.row_pages import ComputedRows, RowModel
 from kvorum.client.engines.vllm.formats.stored_rows import StoredRows
 from kvorum.client.engines.vllm.messages.transfers import RowValues, Segment, padded
@@ -30,8 +30,10 @@ from kvorum.client.engines.vllm.request_state import (
     RequestState,
 )
 
-_PROMPTS_PER_START: Final = 16
-"""One in this many prompts has a checkpoint for audits."""
+_PROMPTS_PER_START: Final = 4
+"""One in this many prompts has a checkpoint for audits. It adds a block to their window."""
+_PROMPTS_PER_STATE: Final = 16
+"""The same with recurrent state, where it costs a whole state and a step."""
 
 
 class RowAudit:
@@ -43,6 +45,16 @@ class RowAudit:
         self._auditor = auditor
         self._attention = set(model.audited_groups).difference(model.state_groups)
 
+    def may_shorten(self, names: Names, end: int) -> bool:
+        """Return whether an audit or a removal may shorten a hit. Lookups call it, in threads."""
+        auditor = self._auditor
+        if auditor.ledger(is_needed=False).epoch:
+            return True
+        if not (auditor.is_enabled and auditor.policy.is_due):
+            return False
+        may_wait = not (auditor.policy.is_urgent or self._model.state_groups)
+        return self._has_start(names, end) if may_wait else True
+
     def shorten(self, state: RequestState[StoredRows], found: StoredRows, hit_end: int) -> int:
         """Choose whether to audit a hit, and return the end of the tokens to load."""
         end = self._grid.round_up(hit_end)
@@ -53,15 +65,11 @@ class RowAudit:
 
     def checkpoints(self, state: RequestState[StoredRows]) -> list[int]:
         """Return the checkpoint at which later audits can start, if this prompt has one."""
-        if state.lookup is None or state.audit or not (self._attention and self._grid.sparse):
+        if state.lookup is None or state.audit:
             return []
         end = self._grid.hit_end(state.request.num_prompt_tokens - 1)
-        group = min(self._attention)
-        names = state.lookup.found.names[group]
-        count = min(end // self._grid.groups[group].tokens, len(names))
-        if not count or zlib.crc32(names[count - 1]) % _PROMPTS_PER_START:
-            return []
-        return [end - self._grid.audit_tokens]
+        has_start = self._has_start(state.lookup.found.names, end)
+        return [end - self._grid.audit_tokens] if has_start else []
 
     def boundaries(self, state: RequestState[StoredRows]) -> Sequence[int]:
         """Return where a request's audit needs recurrent state."""
@@ -75,17 +83,17 @@ class RowAudit:
         audit: Audit,
     ) -> list[Comparison]:
         """Return the comparisons after this step. A later one would find its windows freed."""
-        start = max(audit.start, audit.planned_end)
-        end = (
-            audit.end if state.end_tokens >= audit.end else self._grid.pack_start(state.end_tokens)
-        )
+        grid, start = lookup.found.grid, max(audit.start, audit.planned_end)
+        end = audit.end if state.end_tokens >= audit.end else grid.pack_start(state.end_tokens)
         audit.planned_end = max(start, end)
         if audit.blocks not in (None, lookup.blocks()):  # a repeated lookup has found other blocks
             return []
         if audit.suspects:  # it may have no window, and so lack the first layers
             audit.all_groups = len(self._attention)
         found, computed = lookup.found, ComputedRows(self._grid, self._model, state, pages)
-        size, origin = self._grid.audit_tokens, self._grid.pack_start(audit.start)
+        # A part has a whole pack, so that it has the layers of the windows beside it too.
+        size = max(grid.audit_tokens, grid.round_down(grid.pack_tokens))
+        origin = grid.pack_start(audit.start)
         parts: dict[Part, dict[Run, Segment]] = {}
         for run, rows in self._runs(audit, found, start, end):
             if own := computed.pages_of(rows):
@@ -98,6 +106,15 @@ class RowAudit:
         if parts:
             audit.blocks = lookup.blocks()
         return [self._comparison(found, part, parts[part], end) for part in sorted(parts)]
+
+    def _has_start(self, names: Names, end: int) -> bool:
+        """Return whether a prompt whose last checkpoint is at `end` has one for audits too."""
+        if not (self._attention and self._grid.sparse):
+            return False
+        group = min(self._attention)
+        count = min(end // self._grid.groups[group].tokens, len(names[group]))
+        prompts = _PROMPTS_PER_STATE if self._model.state_groups else _PROMPTS_PER_START
+        return count > 0 and zlib.crc32(names[group][count - 1]) % prompts == 0
 
     def _runs(
         self, audit: Audit, found: StoredRows, start: int, end: int

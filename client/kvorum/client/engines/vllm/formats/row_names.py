@@ -4,11 +4,11 @@ A *row* has the KV of one group for a range of tokens. The rows of a full-attent
 as a prompt, so that eviction takes their tail first. The other groups are *sparse*: their window or
 recurrent state is stored only at a few positions, the *checkpoints*, and each such row by itself.
 
-Much of a node's work is per block, so the short rows of 128 tokens of full attention are stored as
-one *pack*. A hit ends at a checkpoint, which may be inside a pack, so the rows before it are also
-stored singly. With rows of 16 tokens, 300 tokens are:
+Much of a node's work is per block, so consecutive rows of full attention are stored as one *pack*.
+A hit ends at a checkpoint, which may be inside a pack, so the rows before it are also stored
+singly. With rows of 16 tokens and packs of 512, 1,060 tokens are:
 
-    [rows 0-7] [rows 8-15] [16] [17]
+    [rows 0-31] [rows 32-63] [64] [65]
 
 Each pack or single row is stored as several *parts*, and is present only if all of them are. A part
 is one block, with some layers of one rank.
@@ -21,7 +21,7 @@ from __future__ import annotations
 
 import math
 from array import array
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Final, NamedTuple, TypeAlias
 
 from kvorum.client import KeyExtras
@@ -31,6 +31,8 @@ from kvorum.core.keys import KnownKeys, chain_of
 
 _PART_BIT: Final = 1 << 31
 """Keeps the names of parts from those of a `KeyedStore`, which start with the number of a piece."""
+_LONG_PACK_TOKENS: Final = 512
+"""Longer packs save little more work, and each checkpoint stores half a pack a second time."""
 
 Names: TypeAlias = Mapping[int, Sequence[bytes]]
 """The names of rows, by group and number."""
@@ -83,9 +85,10 @@ def part_names(names: Sequence[bytes], part: int) -> list[bytes]:
     return [head + name for name in names]
 
 
-def pack_rows(group: RowGroup) -> int:
-    """Return the rows of a pack; 1 if the group has no packs."""
-    return 1 if group.is_sparse else max(1, limits.BLOCK_TOKENS_DEFAULT // group.tokens)
+def _pack_tokens_max(groups: Iterable[RowGroup]) -> int:
+    """Without checkpoints, a hit ends where a pack does. So those of such a model stay short."""
+    has_checkpoints = any(group.is_sparse for group in groups)
+    return _LONG_PACK_TOKENS if has_checkpoints else limits.BLOCK_TOKENS_DEFAULT
 
 
 class RowGrid:
@@ -96,8 +99,11 @@ class RowGrid:
         lookahead: tokens after a row that its KV depends on.
         windows: by sparse group, the most rows that a hit needs.
         chunks: by group of chunked attention, the tokens of a chunk.
+        pack_tokens_max: the limit of a pack; by default that of the packs that engines store.
 
     Attributes:
+        pack_rows: by group, the rows of a pack; 1 if it has no packs.
+        pack_tokens: the tokens of the longest pack.
         step: the tokens between the positions at which a hit can end.
         audit_tokens: the least that an audit computes.
     """
@@ -108,6 +114,7 @@ class RowGrid:
         lookahead: int = 0,
         windows: Mapping[int, int] | None = None,
         chunks: Mapping[int, int] | None = None,
+        pack_tokens_max: int | None = None,
     ) -> None:
         self.groups = groups
         self.lookahead = lookahead
@@ -115,7 +122,13 @@ class RowGrid:
         self.chunks = chunks or {}
         self.full = [index for index, group in groups.items() if not group.is_sparse]
         self.sparse = [index for index, group in groups.items() if group.is_sparse]
-        self.pack_rows = {index: pack_rows(group) for index, group in groups.items()}
+        limit = pack_tokens_max or _pack_tokens_max(groups.values())
+        self.pack_rows = {
+            index: 1 if group.is_sparse else max(1, limit // group.tokens)
+            for index, group in groups.items()
+        }
+        packs = (self.pack_rows[index] * groups[index].tokens for index in self.full)
+        self.pack_tokens = max(packs, default=limits.BLOCK_TOKENS_DEFAULT)
         self.step = math.lcm(*(group.tokens for group in groups.values()))
         self._extra_tokens = max(group.extra_rows * group.tokens for group in groups.values())
         self.audit_tokens = self.round_up(limits.BLOCK_TOKENS_DEFAULT + self._extra_tokens)

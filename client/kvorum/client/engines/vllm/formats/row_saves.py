@@ -67,7 +67,7 @@ class RowSaves:
         stored = None
         if state.lookup is not None:
             stored = state.lookup.found.as_parts or state.lookup.found
-            shared.add(self._common_end(state.lookup.found, start))
+            shared.update(self._common_ends(state.lookup.found, start))
 
         def missing(ends: Iterable[int]) -> set[int]:
             within = (end for end in ends if 0 < end <= last)
@@ -109,18 +109,26 @@ class RowSaves:
         unsaved = {run: own for run, own in runs.items() if not pages.is_saved(own[-1])}
         return list(self._segments(state, lookup, names, unsaved))
 
-    def _common_end(self, found: StoredRows, start: int) -> int:
-        """Return where a prompt leaves the stored ones. A lookup shows that only to a pack."""
-        is_in_next_pack = self._grid.pack_start(start) == found.tokens
-        if is_in_next_pack and found.restorable(found.tokens) < found.tokens:
-            return self._grid.round_down(start)
-        return self._grid.round_down(found.tokens)
+    def _common_ends(self, found: StoredRows, start: int) -> Sequence[int]:
+        """Return where a prompt may leave the stored ones.
+
+        A lookup shows that only to a pack. With checkpoints all through that pack, the next lookup
+        finds its single rows, and so the exact place.
+        """
+        grid, end = found.grid, found.grid.round_down(found.tokens)
+        if found.restorable(found.tokens) == found.tokens:
+            return [end]
+        if grid.pack_start(start) == found.tokens < start:  # vLLM's own hit is more exact
+            return [grid.round_down(start)]
+        if any(count > found.packed(index) for index, count in found.leading.items()):
+            return [end]
+        return range(end, end + grid.pack_tokens, grid.round_up(limits.BLOCK_TOKENS_DEFAULT))
 
     def _retained_ends(self, start: int, last: int) -> range:
         """Return the positions after `start` at which vLLM's own cache keeps a window or state."""
         interval = self._model.retention_tokens
         if interval is None and not self._model.state_groups:  # all; a branch is found to a pack
-            interval = limits.BLOCK_TOKENS_DEFAULT
+            interval = self._grid.pack_tokens
         if not (interval and self._grid.sparse):
             return range(0)
         interval = self._grid.round_up(interval)

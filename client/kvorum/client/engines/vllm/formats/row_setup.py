@@ -10,7 +10,7 @@ from kvorum.client.engines.shared.keyed import PIECE_BYTES
 from kvorum.client.engines.vllm.engine import ranks, releases
 from kvorum.client.engines.vllm.formats import whole_rows
 from kvorum.client.engines.vllm.formats.key_layout import RowLayout
-from kvorum.client.engines.vllm.formats.row_names import RowGroup, pack_rows
+from kvorum.client.engines.vllm.formats.row_names import RowGroup
 from kvorum.client.engines.vllm.formats.row_pages import RowModel
 from kvorum.client.engines.vllm.messages.handshake import Formats, RowSession, replicas_of
 from kvorum.client.engines.vllm.options import Options
@@ -89,13 +89,14 @@ def row_setup(vllm_config: Any, kv_cache_config: Any, formats: Formats) -> RowSe
     lookahead = releases.lookahead_tokens(vllm_config)
     layout = RowLayout({**rows}, whole.part_bytes, lookahead, windows, chunks, parts)
     row_pages = offload.cache.blocks_per_chunk
+    pack_rows = layout.grid().pack_rows
     block_bytes = max(
-        size * row_pages * pack_rows(rows[index])
+        size * row_pages * pack_rows[index]
         for page in formats.values()
         for index, sizes in page.parts.items()
         for size in sizes
     )
-    longest_pack = max(map(pack_rows, rows.values()))
+    longest_pack = max(layout.grid(is_whole=True).pack_rows.values())
     state_groups = {index for index in rows if groups[index].has_state}
     model = RowModel(
         row_pages,

@@ -1,14 +1,18 @@
 """Finds rows in the cluster, and derives the keys of their blocks.
 
-A lookup takes the leading packs of each full-attention group, and continues with single rows. It
-then searches that prefix for checkpoints, from its end. `row_names` has the terms.
+A lookup takes the leading packs of each full-attention group, and continues with single rows. That
+prefix usually ends at a checkpoint; otherwise it is searched for one, from its end. `row_names` has
+the terms.
+
+Each request that has a miss makes a host node search the cluster, so the usual case has only two.
 """
 
 from __future__ import annotations
 
 import itertools
-from collections.abc import Iterable, Mapping, Sequence
-from typing import Final
+import time
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import Final, TypeAlias
 
 from kvorum.client import KeyExtras, MissReason
 from kvorum.client.engines.shared.keyed import count_pieces, piece_names
@@ -25,6 +29,12 @@ _ENDS_CHECKED: Final = 3
 """Windows that a lookup checks from the back. An earlier one is a fallback for an evicted row."""
 _SAMPLES_FIRST: Final = 2
 """Stored windows around which a lookup searches before all others. The last may end too late."""
+_ABSENT_S: Final = 30.0
+"""How long lookups rely on the absence of whole rows. An older engine may still be saving some."""
+_ABSENT_STARTS_MAX: Final = 4_096
+
+NeedsEarlier: TypeAlias = Callable[[Names, int], bool]
+"""Is called with the names of a prompt's rows and the end of its hit."""
 
 
 class RowStore:
@@ -88,17 +98,23 @@ class RowStore:
 
     def hidden_keys(self, found: StoredRows, token: int) -> list[bytes]:
         """Return the keys of the blocks that a lookup would find without those at a position."""
-        runs, shorter = [], []
+        own = self.owner_of(found)
+        other = self.whole if own is self else self
+        keys, copies = [], []
         for index in self.grid.full:
             row = Row(index, token // self.grid.groups[index].tokens)
-            if row.number < len(found.names[index]):
-                runs.append(run := found.run_of(row))
-                if run.size > 1:
-                    shorter += [Run(index, run.first + at, 1) for at in range(run.size)]
-        # The whole rows and the parts may be copies of each other.
-        own, other = (self.whole, self) if self.whole and found.as_parts else (self, self.whole)
-        copies = other.block_keys(found.names, runs + shorter) if other else []
-        return own.block_keys(found.names, shorter) + copies
+            if row.number >= len(found.names[index]):
+                continue
+            run = found.run_of(row)
+            rows = [Row(index, run.first + at) for at in range(run.size)]
+            singles = [Run(*one, 1) for one in rows]
+            if run.size > 1:
+                keys += own.block_keys(found.names, singles)
+            if other:  # the whole rows and the parts may be copies of each other
+                runs = {*singles, *map(other.grid.pack_of, rows)}
+                named = [x for x in sorted(runs) if x.last.number < len(found.names[index])]
+                copies += other.block_keys(found.names, named)
+        return keys + copies
 
     def block_keys(self, names: Names, runs: Sequence[Run]) -> list[bytes]:
         """Return the keys of all blocks of each run."""
@@ -112,10 +128,17 @@ class RowStore:
         budget_s: float | None = None,
         *,
         is_counted: bool = True,
+        needs_earlier: NeedsEarlier | None = None,
     ) -> StoredRows:
-        """Look tokens up. With `is_counted`, the client's metrics count them."""
+        """Look tokens up.
+
+        With `is_counted`, the client's metrics count them. If `needs_earlier` rejects the longest
+        hit of a request with these tokens, the result may lack the checkpoints before it.
+        """
         names = self.grid.names(tokens, extras)
-        found = self.find_names(names, len(tokens), budget_s, is_counted=is_counted)
+        found = self.find_names(
+            names, len(tokens), budget_s, is_counted=is_counted, needs_earlier=needs_earlier
+        )
         end = found.restorable(len(tokens))
         if self.whole is None or not self.whole.may_continue(names, end):
             return found
@@ -126,7 +149,13 @@ class RowStore:
         return whole
 
     def find_names(
-        self, names: Names, tokens: int, budget_s: float | None, *, is_counted: bool
+        self,
+        names: Names,
+        tokens: int,
+        budget_s: float | None,
+        *,
+        is_counted: bool,
+        needs_earlier: NeedsEarlier | None = None,
     ) -> StoredRows:
         """Look up the full-attention prefix of `tokens`, and then the last windows within it."""
         found = StoredRows(self.grid, names)
@@ -134,17 +163,34 @@ class RowStore:
             self._find_leading(found, index, tokens if is_counted else 0, budget_s)
         if not self.grid.sparse:
             return found
-        index = self._probed_group()
         end_max = found.tokens if found.leading else tokens
+        last = min(self.grid.round_down(found.tokens), self.grid.hit_end(tokens - 1))
+        if last and needs_earlier and not needs_earlier(names, last):
+            self._check_windows(found, [last])
+            if found.restorable(last):
+                return found
+        absent = self.add_checkpoints(found, end_max)
+        if is_counted and not found.lost.end:
+            self._recall_window(found, self._probed_group(), absent, end_max)
+        return found
+
+    def owner_of(self, found: StoredRows) -> RowStore:
+        """Return the store whose rows a result of `find` has: this one, or `whole`."""
+        return self.whole if self.whole and found.as_parts else self
+
+    def add_checkpoints(self, found: StoredRows, end_max: int) -> set[int]:
+        """Add the last checkpoints up to `end_max`. Returns sampled positions without a window."""
+        if not self.grid.sparse:
+            return set()
+        index, names = self._probed_group(), found.names
+        end_max = min(end_max, found.tokens) if found.leading else end_max
         sampled = self._sampled_ends(index, end_max)
         shown = self._probe_ends(names, index, sampled)
         for some in (shown[-_SAMPLES_FIRST:], shown[:-_SAMPLES_FIRST]):
             if some and not found.restorable(end_max):
-                near = self._ends_near(some, sampled, end_max)
-                self._check_windows(found, index, shown + self._probe_ends(names, index, near))
-        if is_counted and not found.lost.end:
-            self._recall_window(found, index, set(sampled).difference(shown), end_max)
-        return found
+                near = self._probe_ends(names, index, self._ends_near(some, sampled, end_max))
+                self._check_windows(found, self._last_windows(index, shown + near))
+        return set(sampled).difference(shown)
 
     def add_earlier_windows(self, found: StoredRows) -> None:
         """Add one group's rows of all checkpoints. Later rows may have been computed on those."""
@@ -222,7 +268,9 @@ class RowStore:
             located.append((pieces, hit.blocks))
             count = len(hit.blocks) // pieces
             if hit.reason is MissReason.INVALIDATED and count < len(runs):
-                found.deleted_ends.append(ends[count])
+                # An engine that reuses only the start of a long pack must not store that again.
+                excess = max(0, run_tokens - limits.BLOCK_TOKENS_DEFAULT) if size > 1 else 0
+                found.deleted_ends.append(ends[count] - excess)
             lost = lost_tokens(hit, ends[count : len(runs)], pieces)
             found.lost = max(found.lost, lost, key=lambda one: one.end)
             runs = runs[:count]
@@ -256,8 +304,8 @@ class RowStore:
         rows = self._last_rows(names, index, ends)
         return list(itertools.compress(rows, self._ops.lookup([*rows.values()], 0, 0.0)))
 
-    def _check_windows(self, found: StoredRows, index: int, ends: list[int]) -> None:
-        """Look up all blocks of the last windows of which one group has all rows at `ends`."""
+    def _last_windows(self, index: int, ends: list[int]) -> list[int]:
+        """Return the ends of the last windows of which one group has all rows at `ends`."""
         grid, present = self.grid, set(ends)
         whole, run_start = [], 0
         for end in sorted(present):
@@ -266,10 +314,14 @@ class RowStore:
             if run_start <= grid.round_up(grid.end_of(Row(index, grid.numbers(index, end).start))):
                 whole.append(end)
         before_audit = [end for end in whole if end <= whole[-1] - grid.audit_tokens]
-        for end in (*whole[-_ENDS_CHECKED:], *before_audit[-1:]):
-            found.windows[end] = grid.window(end)
-        rows = set().union(*found.windows.values()) - found.sparse.keys()
-        for group in grid.sparse:
+        return [*whole[-_ENDS_CHECKED:], *before_audit[-1:]]
+
+    def _check_windows(self, found: StoredRows, ends: Iterable[int]) -> None:
+        """Look up all blocks of the windows that end at some positions."""
+        windows = {end: self.grid.window(end) for end in ends}
+        found.windows |= windows
+        rows = set().union(*windows.values()) - found.sparse.keys()
+        for group in self.grid.sparse:
             numbers = (row.number for row in rows if row.group == group)
             found.sparse |= self._locate_rows(found.names, group, numbers)
 
@@ -309,15 +361,29 @@ class WholeRowStore(RowStore):
     def __init__(self, ops: OpaqueOps, grid: RowGrid, part_bytes: Sequence[int]) -> None:
         super().__init__(ops, grid, dict.fromkeys(grid.groups, len(part_bytes)))
         self.part_bytes = part_bytes
+        self._absent_until_s: dict[bytes, float] = {}
+        """By the last name of their first pack, the prompts that have no whole rows."""
 
     def may_continue(self, names: Names, end: int) -> bool:
-        """Return whether these rows may have a longer hit than `end`. It takes one request."""
+        """Return whether these rows may have a longer hit than `end`."""
         if not self.grid.full:
             return True
         index = self.grid.full[0]
-        row = Row(index, end // self.grid.groups[index].tokens)
+        if end:  # prompts with a hit mostly share their start, so that takes no request
+            first = names[index][: self.grid.pack_rows[index]][-1]
+            now_s = time.monotonic()
+            if now_s < self._absent_until_s.get(first, 0.0):
+                return False
+            if not self._has_row(names, Row(index, 0)):
+                if len(self._absent_until_s) >= _ABSENT_STARTS_MAX:
+                    self._absent_until_s.clear()
+                self._absent_until_s[first] = now_s + _ABSENT_S
+                return False
+        return self._has_row(names, Row(index, end // self.grid.groups[index].tokens))
+
+    def _has_row(self, names: Names, row: Row) -> bool:
         runs = {self.grid.pack_of(row), Run(*row, 1)}
-        named = [run.name(names) for run in runs if run.last.number < len(names[index])]
+        named = [run.name(names) for run in runs if run.last.number < len(names[row.group])]
         return any(self._ops.lookup(self._block_names(named, 0), 0, 0.0))
 
     def _pieces(self, size: int, part: int) -> int:

@@ -56,9 +56,18 @@ class RowFormat:
     # Lookups.
 
     def find(
-        self, tokens: list[int], extras: KeyExtras, budget_s: float | None = None
+        self,
+        tokens: list[int],
+        extras: KeyExtras,
+        budget_s: float | None = None,
+        load_tokens: int | None = None,
     ) -> StoredRows:
-        return self.store.find(tokens, extras, budget_s)
+        store = self.store
+        if load_tokens is None or load_tokens >= len(tokens):
+            return store.find(tokens, extras, budget_s, needs_earlier=self._audit.may_shorten)
+        found = store.find(tokens, extras, budget_s)
+        store.owner_of(found).add_checkpoints(found, load_tokens)
+        return found
 
     def extent(self, found: StoredRows, usable_tokens: int) -> tuple[int, int]:
         return min(found.tokens, self._grid.hit_end(usable_tokens)), found.restorable(usable_tokens)
@@ -79,7 +88,7 @@ class RowFormat:
         client, store = self.client, self.store
         # With an epoch, a lookup's thread calls this.
         if epoch and self._auditor.ledger(is_needed=False).faulty_writers():
-            (store.whole if store.whole and found.as_parts else store).add_earlier_windows(found)
+            store.owner_of(found).add_earlier_windows(found)
 
         def hidden_keys(token: int) -> list[bytes]:
             # The client's own loop calls this, and must not wait for the metadata.

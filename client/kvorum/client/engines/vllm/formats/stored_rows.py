@@ -33,7 +33,7 @@ class StoredRows:
         sparse: the rows of the other groups that are known to be stored, with their blocks.
         windows: for each position that was checked, the sparse rows that a hit there needs.
         chains: the blocks of each part of the full-attention groups, packs before single rows.
-        deleted_ends: the ends of the runs at which a chain stops because they were deleted.
+        deleted_ends: for each deleted run at which a chain stops, its end, or its first block's.
         lost: what became of the rows that would extend the longest hit.
         as_parts: set if these are `whole_rows`: the shorter hit in the format that saves have.
     """

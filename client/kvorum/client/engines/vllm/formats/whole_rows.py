@@ -14,13 +14,15 @@ from __future__ import annotations
 
 import mmap
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import numpy as np
 
 from kvorum.client.engines.shared.keyed import KeyedStore, Value
 from kvorum.client.engines.vllm.engine import ranks, releases
 from kvorum.client.engines.vllm.messages.handshake import Formats, WholeRowPlace
+
+PACK_TOKENS: Final = 128
 
 
 class _Share(NamedTuple):

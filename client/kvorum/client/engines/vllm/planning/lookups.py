@@ -51,8 +51,14 @@ class HitFinder(Protocol[Found]):
     def client(self) -> Client:
         """The client of the present namespace."""
 
-    def find(self, tokens: list[int], extras: KeyExtras, budget_s: float | None = None) -> Found:
-        """Look tokens up. It blocks."""
+    def find(
+        self,
+        tokens: list[int],
+        extras: KeyExtras,
+        budget_s: float | None = None,
+        load_tokens: int | None = None,
+    ) -> Found:
+        """Look tokens up. It blocks. `load_tokens` is a request's `TransferLimits.load_tokens`."""
 
     def extent(self, found: Found, usable_tokens: int) -> tuple[int, int]:
         """Return a request's `found_tokens` and `loadable_tokens`."""
@@ -237,7 +243,7 @@ class BackgroundLookups(Generic[Found]):
             cause = Cause.UNREACHABLE
             client = finder.client
             prefetcher.connect(client)
-            found = finder.find(tokens, extras, budget_s)
+            found = finder.find(tokens, extras, budget_s, state.limits.load_tokens)
             ended_s = time.monotonic()
             self._tracer.span("lookup", request, started_s, ended_s, hit_tokens=found.tokens)
             is_late = budget_s is not None and ended_s - started_s > _LATE_SHARE * budget_s

@@ -14,7 +14,7 @@ from typing import Any, Final, NamedTuple
 from kvorum.client.engines.shared.floats import FloatFormat, format_of
 from kvorum.client.engines.vllm.engine import ranks, releases
 from kvorum.client.engines.vllm.formats import row_setup, whole_rows
-from kvorum.client.engines.vllm.formats.row_names import pack_rows
+from kvorum.client.engines.vllm.formats.row_names import RowGrid
 from kvorum.client.engines.vllm.messages.handshake import Coverage, PageFormat
 from kvorum.client.engines.vllm.model.finite import float_views
 from kvorum.client.engines.vllm.model.page_formats import page_format
@@ -114,7 +114,7 @@ def _row_parts(
 ) -> Iterator[_PartLayers]:
     """Yield the parts of all groups that vLLM reuses, in the order of their numbers."""
     groups = releases.groups_of(vllm_config, kv_cache_config)
-    rows = row_setup.row_groups(vllm_config, kv_cache_config, offload)
+    pack_rows = RowGrid(row_setup.row_groups(vllm_config, kv_cache_config, offload)).pack_rows
     pages, row_pages = kv_cache_config.num_blocks, offload.cache.blocks_per_chunk
     tensors = {name: layers[name].tensor for x in offload.groups for name in x.layer_names}
     cuts = {}
@@ -127,7 +127,7 @@ def _row_parts(
             layer = _with_checks(vllm_config, group, layers[name])
             distinct.setdefault(layer.tensor.data_ptr(), layer._replace(cut=cuts.get(name)))
         own = [*distinct.values()]
-        block_pages = row_pages * pack_rows(rows[reused.group_id])
+        block_pages = row_pages * pack_rows[reused.group_id]
         for some in _by_head(own) if shard and own else [own]:
             for part in _by_size(some, block_pages, pages):
                 yield _PartLayers(reused.group_id, block_pages, part)

@@ -22,7 +22,13 @@ import numpy as np
 
 from kvorum.client.buffers.deferred import BufferTooSmallError
 from kvorum.client.engines.shared.audit.kv_distance import Sample, Span
-from kvorum.client.engines.vllm.messages.transfers import SKIPPED_PAGE, Save, SaveResult, Segment
+from kvorum.client.engines.vllm.messages.transfers import (
+    SKIPPED_PAGE,
+    RowValues,
+    Save,
+    SaveResult,
+    Segment,
+)
 from kvorum.client.engines.vllm.planning.policies import SAVE_QUEUE_S_MAX
 from kvorum.client.engines.vllm.transfer.buffers import (
     BufferPool,
@@ -33,6 +39,7 @@ from kvorum.client.engines.vllm.transfer.buffers import (
 from kvorum.client.engines.vllm.worker import stored
 from kvorum.client.engines.vllm.worker.context import Blocks, TransferContext, remaining_s
 from kvorum.client.ops.calls import writing_as
+from kvorum.core import limits
 from kvorum.core.errors import ProtocolVersionError
 
 _LOG: Final = logging.getLogger("vllm.kvorum")
@@ -238,31 +245,40 @@ class Saver:
         self, segments: Sequence[Segment], buffer: HostBuffer, after: Any, deadline: float
     ) -> list[float] | None:
         """Each segment has one block. A layer's distance is over all segments of its group."""
-        context, pieces = self._context, max(Counter(x.group for x in segments).values())
-        ours, theirs = Sample(pieces), Sample(pieces)
+        context, pieces = self._context, Counter(segment.group for segment in segments)
+        samples = {group: (Sample(count), Sample(count)) for group, count in pieces.items()}
         audited = [x for segment in segments for x in context.blocks_of(segment) if x.part.formats]
         for blocks, hit in zip(audited, stored.locate(context, audited), strict=True):
             (block,) = split_blocks(buffer.memory, 1, blocks.block_bytes)
             spans = _spans(blocks)
+            ours, theirs = samples[blocks.segment.group]
             blocks.part.pages.gather(np.maximum(blocks.table, 0), buffer.memory, after)
             ours.add(block, spans)
             if not stored.fetch(context, blocks, hit, range(1), [block], deadline).checksums:
                 return None
             theirs.add(block, spans)
-        return ours.distances(theirs)
+        return [layer for ours, theirs in samples.values() for layer in ours.distances(theirs)]
 
 
 def _spans(blocks: Blocks) -> list[Span]:
-    """Return where a block has the pages of each audited layer that are not skipped."""
-    formats, block_pages = blocks.part.formats, blocks.segment.block_pages
-    first, *_ = own = np.flatnonzero(blocks.table[0] != SKIPPED_PAGE).tolist()
+    """Return where a block has the pages of each audited layer that are not skipped.
+
+    A distance ignores a quarter of its tokens, so each slice of a long pack counts as a layer.
+    """
+    segment, formats = blocks.segment, blocks.part.formats
+    slice_pages = segment.block_pages
+    if isinstance(segment.blocks, RowValues):
+        slice_pages = max(1, slice_pages * limits.BLOCK_TOKENS_DEFAULT // segment.blocks.tokens)
+    own = np.flatnonzero(blocks.table[0] != SKIPPED_PAGE).tolist()
+    slices = [own[start : start + slice_pages] for start in range(0, len(own), slice_pages)]
     return [
         Span(
-            f"{blocks.segment.group} {address}",  # the groups use the same tensors
-            block_pages * offset + first * shape.page_bytes,
-            len(own) * shape.page_bytes,
+            f"{address} {number}",
+            segment.block_pages * offset + pages[0] * shape.page_bytes,
+            len(pages) * shape.page_bytes,
             formats[address],
         )
         for address, shape, offset, _ in blocks.part.pages.layout.layers
         if address in formats
+        for number, pages in enumerate(slices)
     ]

@@ -29,7 +29,8 @@ def stored():
     """Two packs of two rows, and the window or state at their end."""
     cluster, prompt = Cluster(), list(range(256))
     groups = {FULL: RowGroup(64, False, 0), SPARSE: RowGroup(64, True, 0)}
-    rows = RowStore(HostOps(cluster, 0), RowGrid(groups, 0, {SPARSE: 1}), dict.fromkeys(groups, 1))
+    grid = RowGrid(groups, 0, {SPARSE: 1}, pack_tokens_max=128)
+    rows = RowStore(HostOps(cluster, 0), grid, dict.fromkeys(groups, 1))
     runs = [Run(FULL, 0, 2), Run(FULL, 2, 2), Run(*STATE, 1)]
     for key in rows.block_keys(rows.grid.names(prompt, KeyExtras()), runs):
         cluster.put(key, 0, Stamp(WRITER, 0).writer, (0,))

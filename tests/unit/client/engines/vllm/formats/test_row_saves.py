@@ -15,17 +15,17 @@ FULL, SPARSE = 0, 1
 
 
 class Prefill:
-    """A prompt of 300 tokens. The page of a row is its number plus 1."""
+    """A prompt of 300 tokens, or more with longer packs. The page of a row is its number plus 1."""
 
-    def __init__(self, stored_rows=0, *, has_state=False, extra_rows=0, **fields):
+    def __init__(self, stored_rows=0, *, has_state=False, extra_rows=0, pack=8, **fields):
         groups = {FULL: RowGroup(16, False, extra_rows), SPARSE: RowGroup(16, True, 0)}
-        grid = RowGrid(groups, 0, {SPARSE: 1 if has_state else 2})
+        grid = RowGrid(groups, 0, {SPARSE: 1 if has_state else 2}, pack_tokens_max=16 * pack)
         auditor = Auditor(AuditMode.STOP, 16, is_enabled=True)
         self._saves = RowSaves(grid, RowModel(1, 1, {SPARSE} if has_state else ()), auditor)
-        request, packed = FakeRequest(range(300), **fields), stored_rows // 8 * 8
+        request, packed = FakeRequest(range(300 * pack // 8), **fields), stored_rows // pack * pack
         names = grid.names(request.all_token_ids, KeyExtras())
         found = StoredRows(grid, names, {FULL: stored_rows}, {FULL: packed})
-        self.state = RequestState(request, 0, 0, 299, None, 0.0, start_tokens=0)
+        self.state = RequestState(request, 0, 0, request.num_tokens - 1, None, 0.0, start_tokens=0)
         self.state.lookup = Lookup(found, KeyExtras(), 0.0, 0, None)
         self._saves.plan_checkpoints(self.state, 0, ())
 
@@ -51,6 +51,11 @@ def test_a_pack_is_saved_once_it_is_whole():
 
 def test_a_prompt_that_leaves_a_stored_one_gets_a_checkpoint_there():
     assert Prefill(17).step(300) == [(FULL, 1, [18]), (SPARSE, 1, [16, 17, 18])]
+
+
+def test_a_prompt_that_leaves_a_stored_one_in_a_long_pack_gets_checkpoints_all_through_it():
+    assert Prefill(32, pack=32).state.checkpoints.ends == [512, 640, 768, 896, 1_184]
+    assert Prefill(37, pack=32).state.checkpoints.ends == [592, 1_184]
 
 
 def test_the_rows_before_a_checkpoint_inside_a_pack_are_also_saved_singly():
