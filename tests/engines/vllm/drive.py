@@ -250,6 +250,7 @@ def check_audit(model, endpoint, kinds, engine=Engine, length=BLOCK + 9, start=0
     reader = engine(model, endpoint, kinds)
     policy = reader.scheduler.connector._scheduler.auditor.policy
     policy.admit = lambda *_, **__: True
+    policy._short.hits = 16  # an audit is due, so each lookup finds where it can start
     policy.observe_result = lambda *, differs: results.append(differs)
     cached = reader.collect(prompts[:1])
     reader.sign = -1
@@ -285,17 +286,18 @@ def check_events(model):
         for kinds in (["full", "full"], ["window", "full"], ["state", "full"]):
             cls = Engine if "state" in kinds else SmallPageEngine
             engine = cls(model, cluster.endpoints[0], kinds, has_events=True, host="host-0")
-            router, prompt = Router(engine.scheduler), tokens(700, secrets.token_hex())
+            router, prompt = Router(engine.scheduler), tokens(1_100, secrets.token_hex())
             side = engine.scheduler.connector._scheduler
+            spans = side.finder.spans()
             engine.collect([prompt])
-            wait_for_credit(engine, router, prompt, 640)
-            delete_tail(side.client, side.finder.spans().keys(prompt, KeyExtras()), 3)
-            wait_for_credit(engine, router, prompt, 384)
+            wait_for_credit(engine, router, prompt, 1_024)
+            delete_tail(side.client, spans.keys(prompt, KeyExtras()), 512 // spans.tokens)
+            wait_for_credit(engine, router, prompt, 512)
             side.provenance.origins.invalidate_all()
             engine.collect([[9, 9]])
-            assert (router.credit(prompt, "GPU"), router.credit(prompt)) == (0, 384)
+            assert (router.credit(prompt, "GPU"), router.credit(prompt)) == (0, 512)
             engine.collect([prompt])
-            wait_for_credit(engine, router, prompt, 640)
+            wait_for_credit(engine, router, prompt, 1_024)
             engine.close()
     return True
 

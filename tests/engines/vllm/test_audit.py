@@ -11,6 +11,7 @@ from types import SimpleNamespace
 from unittest import mock
 
 import pytest
+import torch
 import vllm
 
 from kvorum.client.engines.shared.audit import sampler
@@ -37,6 +38,9 @@ from tests.integration.support.settling import eventually
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1_800)]
 
 both_formats = pytest.mark.parametrize("kind", ["llama", "gemma3_text"])
+needs_fp8 = pytest.mark.skipif(
+    torch.backends.cpu.get_cpu_capability() != "AVX512", reason="vLLM needs AVX-512 for FP8 KV"
+)
 PROMPTS = [tokens(1000, f"audit {at}") for at in range(32)]
 HIT = 896
 
@@ -56,6 +60,7 @@ def audits():
 
 @pytest.fixture
 def every_hit(monkeypatch):
+    monkeypatch.setattr(sampler, "_HITS_PER_AUDIT", 0)
     monkeypatch.setattr(sampler.AuditPolicy, "admit", lambda *_, **__: True)
 
 
@@ -169,7 +174,7 @@ def test_an_unknown_mode_is_refused(cluster, tmp_path):
     ("kind", "options", "arguments"),
     [
         pytest.param("llama", {}, {}, marks=pytest.mark.smoke),
-        ("llama", {}, {"dtype": "bfloat16", "kv_cache_dtype": "fp8"}),
+        pytest.param("llama", {}, {"dtype": "bfloat16", "kv_cache_dtype": "fp8"}, marks=needs_fp8),
         ("llama", {}, {"tensor_parallel_size": 2}),
         ("llama", {"format": "rows"}, {"block_size": 32}),
         ("llama", {"canonical_layout": True}, {}),

@@ -33,6 +33,13 @@ def short_rounds(monkeypatch):
     monkeypatch.setattr(host_index, "ROUND_S_MIN", 2.0)
 
 
+@pytest.fixture(scope="module", autouse=True)
+def short_packs():
+    """Both formats then have the same credit. `drive.check_events` has packs of the real length."""
+    with mock.patch("kvorum.client.engines.vllm.formats.row_names._LONG_PACK_TOKENS", 128):
+        yield
+
+
 @pytest.fixture(scope="module")
 def hosts():
     with LocalCluster(LocalSettings(zones=1, hosts=2, memory_bytes=32 << 20)) as running:

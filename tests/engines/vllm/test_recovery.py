@@ -26,6 +26,8 @@ SYSTEM = tokens(512, "system")
 QUESTIONS = [SYSTEM + tokens(300, f"question {at}") for at in range(3)]
 HITS = {"blocks": 768, "rows": 800}
 """Of a question. A block has 128 tokens, and a row one page."""
+DAMAGED = {"blocks": 256, "rows": 0}
+"""Where the block or the pack starts that has the token 256."""
 
 
 def start(*arguments, **named):
@@ -57,12 +59,12 @@ def alone(tmp_path):
     return {"weights_revision": tmp_path.name}
 
 
-def damage_third_block(patch, change):
-    """Change the third block or pack of full attention."""
+def damage_block(patch, change):
+    """Change the block or pack of full attention that has the token 256."""
 
     def store(segment, blocks):
         if segment.start == 0 and getattr(segment.blocks, "earlier", []) == []:
-            change_block(blocks, 2, change)
+            change_block(blocks, 256 // (32 * segment.block_pages), change)
 
     intercept_stores(patch, store)
 
@@ -91,7 +93,7 @@ def test_a_wrong_block_is_removed_with_its_dependents(cluster, alone, tmp_path, 
         other = tokens(812, "unrelated")
         engine.generate(other)
         with monkeypatch.context() as patch:
-            damage_third_block(patch, lambda values: np.negative(values, out=values))
+            damage_block(patch, lambda values: np.negative(values, out=values))
             engine.generate([*SYSTEM, 9])
         right = [engine.recompute(prompt) for prompt in QUESTIONS]
         wrong = [engine.generate(prompt) for prompt in QUESTIONS]
@@ -103,7 +105,8 @@ def test_a_wrong_block_is_removed_with_its_dependents(cluster, alone, tmp_path, 
         assert results == {"difference": 1}
         engine.generate_all(QUESTIONS[-1:])[0].assert_equals(right[-1])
         finding = wait_for_removal(engine)
-        assert (finding.first_token, finding.writer) == (256, engine.scheduler.auditor.engine)
+        assert finding.first_token == DAMAGED[engine.format]
+        assert finding.writer == engine.scheduler.auditor.engine
         for prompt in QUESTIONS:
             assert_cached_again(engine, prompt)
         assert engine.generate(other).cached_tokens == HITS[engine.format]
@@ -143,14 +146,14 @@ def test_a_stored_nan_costs_one_answer(cluster, alone, tmp_path, monkeypatch, ki
     with start(save_family(tmp_path, kind, seed=81), cluster, alone) as engine:
         right = engine.recompute(QUESTIONS[1])
         with monkeypatch.context() as patch:
-            damage_third_block(patch, lambda values: values[:1].fill(np.nan))
+            damage_block(patch, lambda values: values[:1].fill(np.nan))
             engine.generate([*SYSTEM, 9])
         assert engine.generate(QUESTIONS[0]).cached_tokens == len(SYSTEM)
         erase_pages(engine)
         with unloaded() as reasons:
             engine.generate_all(QUESTIONS[1:2])[0].assert_equals(right)
         assert reasons == {"disputed": len(SYSTEM)}
-        assert wait_for_removal(engine).first_token == 256
+        assert wait_for_removal(engine).first_token == DAMAGED[engine.format]
 
 
 @pytest.mark.parametrize("kind", ["llama", "gemma3_text", "qwen3_next"])
