@@ -19,7 +19,8 @@ from tests.integration.support.usage import flush
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
-PROMPT, HIT = 700, 640
+PROMPT, HIT = 570, 512
+"""A whole pack, because a lookup of rows learns of a loss only to a pack."""
 TAIL = {"new": PROMPT - HIT}
 SALT = secrets.token_hex(8)
 

@@ -96,17 +96,17 @@ class TestFamilies:
         assert send(engine, prompt, params).num_cached_tokens == 512
 
     def test_a_deleted_users_blocks_and_pins_are_gone(self, engine):
-        chats = {user: tokens(300, "shared") + tokens(300, user) for user in ("ann", "bob")}
-        shared = {"shared_tokens": 300}
+        chats = {user: tokens(550, "shared") + tokens(250, user) for user in ("ann", "bob")}
+        shared = {"shared_tokens": 550}
         send(engine, chats["ann"], {"user": "ann", "conversation": 1, "ttl_s": 600} | shared)
         send(engine, chats["bob"], {"user": "bob", "conversation": "b"})
         index = prompts.ConversationIndex(engine.pins)
         listed = [eventually(lambda x=user: index.conversations(x), "a label") for user in chats]
-        assert [(one.id, one.tokens) for (one,) in listed] == [("1", 606), ("b", 606)]
+        assert [(one.id, one.tokens) for (one,) in listed] == [("1", 806), ("b", 806)]
         pinned_keys(engine)
         assert prompts.delete_user(engine.store, "ann") > 0
         assert engine.pins.read() == {}
-        assert [engine.generate(chat).cached_tokens for chat in chats.values()] == [256, 512]
+        assert [engine.generate(chat).cached_tokens for chat in chats.values()] == [512, 768]
 
     def test_transfers_are_spans_of_the_requests_trace(self, engine, monkeypatch):
         provider, exporter = TracerProvider(), InMemorySpanExporter()
@@ -185,7 +185,7 @@ def test_caps_have_the_same_effect_in_both_formats(cluster, tmp_path, family):
     ("family", "stored_format"), [("llama", "blocks"), ("gemma3_text", "rows")]
 )
 def test_a_user_and_a_salt_are_erased_without_any_option(cluster, tmp_path, family, stored_format):
-    model, system = save_family(tmp_path, family, seed=36), tokens(256, "system")
+    model, system = save_family(tmp_path, family, seed=36), tokens(512, "system")
     ann, bob = (system + tokens(300, user) for user in ("ann", "bob"))
     with (
         start(model, cluster, {"format": stored_format}, **FAMILIES[family].arguments) as engine,
@@ -195,13 +195,13 @@ def test_a_user_and_a_salt_are_erased_without_any_option(cluster, tmp_path, fami
         def cached(prompt, **fields):
             return send(engine, prompt, {"save": False}, **fields).num_cached_tokens
 
-        send(engine, ann, {"user": f"ann-{stored_format}", "shared_tokens": 256})
+        send(engine, ann, {"user": f"ann-{stored_format}", "shared_tokens": 512})
         send(engine, bob, {"user": f"bob-{stored_format}"})
         send(engine, bob, {}, cache_salt=stored_format)
-        assert [cached(ann), cached(bob), cached(bob, cache_salt=stored_format)] == [512] * 3
+        assert [cached(ann), cached(bob), cached(bob, cache_salt=stored_format)] == [768] * 3
         assert prompts.delete_user(store, f"ann-{stored_format}") > 0
         assert prompts.delete_salt(store, stored_format) > 0
-        assert [cached(ann), cached(bob), cached(bob, cache_salt=stored_format)] == [256, 512, 0]
+        assert [cached(ann), cached(bob), cached(bob, cache_salt=stored_format)] == [512, 768, 0]
 
 
 @pytest.mark.parametrize(

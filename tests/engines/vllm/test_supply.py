@@ -41,7 +41,8 @@ def assert_each_source_once(cluster, capsys, engine):
     flush(engine.client)
     (model,) = (one for one in status_json(cluster, capsys)["models"] if one["names"])
     account = model["last_hour"]["tokens"]
-    assert [account[name] for name in ("remote", "memory", "disk", "unreachable")] == [HIT] * 4
+    # An engine cannot tell why a load has failed, and counts it under the most common cause.
+    assert [account[name] for name in ("remote", "memory", "disk", "evicted")] == [HIT] * 4
 
 
 @pytest.mark.parametrize("kind", ["llama", "gemma3_text"], ids=["blocks", "rows"])
