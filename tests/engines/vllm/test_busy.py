@@ -149,9 +149,9 @@ def test_requests_do_not_wait_behind_stalled_loads(cluster, tmp_path, monkeypatc
                 finished = (one for one in engine.llm.llm_engine.step() if one.finished)
                 outputs |= {tuple(one.prompt_token_ids): one.outputs[0] for one in finished}
             assert metric("kvorum_client_stored_bytes_total") == stored_bytes
+            assert 0 < len(stalled) <= 4  # a load of rows has more reads after these
             gate.set()
             engine.settle()
-    assert 0 < len(stalled) <= 4
     assert sum(reasons.values()) >= 640 * len(outputs)
     for prompt, output in outputs.items():
         assert output.token_ids == cold[prompts.index(list(prompt))].token_ids

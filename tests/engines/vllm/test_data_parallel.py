@@ -31,7 +31,7 @@ def test_one_engine_loads_what_the_other_stored(cluster, tmp_path, kind):
         server.headers["X-data-parallel-rank"] = "1"
         warm = server.generate(prompt)
         pages = [read_url(f"http://127.0.0.1:{port}/metrics") for port in ports[::PORTS_PER_ENGINE]]
-        formats = re.findall(r"format=(\w+)", server.log)
+        formats = re.findall(r"format=(\w+) block_tokens", server.log)
 
     assert formats == [FAMILIES[kind].format] * 2
     assert warm.equals(cold)

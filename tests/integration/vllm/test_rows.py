@@ -278,6 +278,15 @@ class TestSaves:
             assert engine.stored(PROMPT[:length]).packed(FULL) == length // 512 * 32
         assert cached == [0, 320, 336, HIT]
 
+    def test_a_hit_that_is_computed_again_stores_nothing(self, start, saved, monkeypatch):
+        monkeypatch.setattr(row_audit, "_PROMPTS_PER_START", 1)
+        engine = start()
+        engine.serve(PROMPT)
+        saved()
+        engine.side.load_policy.is_enabled = False
+        assert engine.serve_cold(PROMPT) == 0
+        assert not saved()
+
     def test_a_prompt_that_ends_with_a_pack_loads_a_part_of_it(self, start):
         engine = start()
         engine.serve(PROMPT[:512])

@@ -68,8 +68,11 @@ class RowAudit:
         if state.lookup is None or state.audit:
             return []
         end = self._grid.hit_end(state.request.num_prompt_tokens - 1)
-        has_start = self._has_start(state.lookup.found.names, end)
-        return [end - self._grid.audit_tokens] if has_start else []
+        found = state.lookup.found
+        # The request that stored this end has chosen the same, although the lookup may not show it.
+        if (found.as_parts or found).restorable(end) == end:
+            return []
+        return [end - self._grid.audit_tokens] if self._has_start(found.names, end) else []
 
     def boundaries(self, state: RequestState[StoredRows]) -> Sequence[int]:
         """Return where a request's audit needs recurrent state."""
