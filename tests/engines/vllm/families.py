@@ -74,10 +74,10 @@ class TinyServer(VllmServer):
         return Output(choice["token_ids"], logprobs, cached, reply.get("kv_transfer_params"))
 
 
-def row_parts(prompt, block_tokens, number, part=0):
+def row_parts(prompt, block_tokens, number, part=0, *, in_pack=True):
     """Return the name of one part of a row's run, for each of the two groups of a small model.
 
-    It is not known which has full attention, so a row in a whole pack has that name in both.
+    It is not known which has full attention, so `in_pack` names a row's whole pack in both.
     """
     names = []
     for full in (0, 1):
@@ -86,7 +86,7 @@ def row_parts(prompt, block_tokens, number, part=0):
         rows = grid.names(prompt, KeyExtras())
         row = Row(full, number % len(rows[full]))
         pack = grid.pack_of(row)
-        run = pack if pack.last.number < len(rows[full]) else Run(*row, 1)
+        run = pack if in_pack and pack.last.number < len(rows[full]) else Run(*row, 1)
         names.append(run.name(rows))
     return part_names(names, part)
 
@@ -110,8 +110,11 @@ class Stored:
         self.client = settings.open_client(asyncio.run(describe()))
 
     def _locate(self, prompt, number, part=0):
-        names = row_parts(prompt, self._block_tokens, number, part)
-        return OpaqueOps(self.client).lookup(names, 0, 0.0)
+        def locate(in_pack):
+            names = row_parts(prompt, self._block_tokens, number, part, in_pack=in_pack)
+            return OpaqueOps(self.client).lookup(names, 0, 0.0)
+
+        return [pack or row for pack, row in zip(locate(True), locate(False), strict=True)]
 
     def _state_group(self, prompts):
         """Return the group that lacks first rows. A single prompt may keep its own for audits."""
@@ -131,7 +134,7 @@ class Stored:
             assert self.client.store(prompt, blocks, overwrite=True)
         else:
             group = self._state_group(all_prompts)
-            name = row_parts(prompt, self._block_tokens, -1)[group]
+            name = row_parts(prompt, self._block_tokens, -1, in_pack=False)[group]
             size = self._locate(prompt, -1)[group].size_bytes
             zeros = OpaqueBlock(name, [memoryview(bytes(size))], size)
             assert OpaqueOps(self.client).store([zeros], self._block_tokens)
