@@ -37,7 +37,7 @@ def path(tmp_path):
     [
         ("gpt-oss-120b", 0, [0, 0, 6400]),
         ("gpt-oss-120b", 1024, [0, 4096, 6400]),
-        ("gpt-oss-120b", None, [0, 4480, 6400]),
+        ("gpt-oss-120b", None, [0, 4096, 6400]),
         ("qwen3.5-27b", 0, [0, 0, 8 * 784]),
         ("qwen3.5-27b", 1024, [0, 4 * 784, 8 * 784]),
     ],
@@ -54,13 +54,15 @@ def test_a_cache_of_one_prompt_stores_the_first_prompt_twice(path):
     assert result == (2 * SHARED / (3 * BLOCKS), (3 * BLOCKS - 2 * SHARED) * 64)
 
 
-def test_the_command_counts_the_bytes_of_full_attention_and_of_three_windows(path):
+def test_the_command_counts_the_bytes_of_full_attention_and_of_its_checkpoints(path):
     arguments = ["--trace", str(path), "--model", "gpt-oss-120b", "--json"]
     output = CliRunner().invoke(checkpoints.main, arguments, catch_exceptions=False).output
     rows = {row["interval"]: row for row in map(json.loads, output.splitlines())}
     full_tokens = (2 * BLOCKS - SHARED) * 64
     assert rows["ideal"]["lru"]["stored_bytes"] == full_tokens * 36_864
-    assert rows["0"]["lru"]["stored_bytes"] == (full_tokens + 3 * 128) * 36_864
+    # Two checkpoints are at the prompts' ends, and four in the pack in which they diverge.
+    packs, tails, windows = (12 + 4) * 512, 2 * 256 + 384, 6 * 128
+    assert rows["0"]["lru"]["stored_bytes"] == (packs + tails + windows) * 36_864
 
 
 def test_blocks_that_are_longer_than_a_row_are_refused(tmp_path):
